@@ -21,11 +21,11 @@ use ring::hmac;
 use ring::rand::{SecureRandom, SystemRandom};
 
 /// Bytes that encryption adds to a value: nonce and tag.
-pub(crate) const ENCRYPTION_BYTES: usize = NONCE_LEN + 16;
+pub(crate) const ENCRYPTION_OVERHEAD_BYTES: usize = NONCE_LEN + 16;
 
 /// Sixteen hexadecimal digits that identify an encryption key without revealing it.
 pub fn key_id(key: &[u8; 32]) -> String {
-    hex(fingerprint(key))
+    fingerprint_to_key_id(fingerprint(key))
 }
 
 /// Encrypts and decrypts values.
@@ -51,52 +51,60 @@ impl std::panic::RefUnwindSafe for Cipher {}
 impl Cipher {
     /// A cipher under `key`.
     pub(crate) fn new(key: &[u8; 32]) -> Result<Self, EncryptionError> {
-        Self::with_others(key, &[])
+        Self::with_decryption_keys(key, &[])
     }
 
     /// A cipher under `key` that also decrypts with `others`.
-    pub(crate) fn with_others(
+    pub(crate) fn with_decryption_keys(
         key: &[u8; 32],
         others: &[[u8; 32]],
     ) -> Result<Self, EncryptionError> {
         let cipher = Self { keys: RwLock::default(), random: SystemRandom::new() };
-        [key].into_iter().chain(others).try_for_each(|key| cipher.add(key, false))?;
+        cipher.add_key(key, false)?;
+        for other_key in others {
+            cipher.add_key(other_key, false)?;
+        }
         Ok(cipher)
     }
 
     /// Decrypts with `key`, too. With `is_current` it also encrypts from now on.
-    pub(crate) fn add(&self, key: &[u8; 32], is_current: bool) -> Result<(), EncryptionError> {
+    pub(crate) fn add_key(&self, key: &[u8; 32], is_current: bool) -> Result<(), EncryptionError> {
         let unbound = UnboundKey::new(&AES_256_GCM, key).map_err(|_| EncryptionError)?;
-        let new = CipherKey { key: LessSafeKey::new(unbound), fingerprint: fingerprint(key) };
+        let new_key = CipherKey { key: LessSafeKey::new(unbound), fingerprint: fingerprint(key) };
         let mut keys = self.keys.write();
-        let known = keys.iter().position(|key| key.fingerprint == new.fingerprint);
-        let place = known.unwrap_or(keys.len());
-        keys.extend(known.is_none().then(|| Arc::new(new)));
+        let index = match keys.iter().position(|key| key.fingerprint == new_key.fingerprint) {
+            Some(index) => index,
+            None => {
+                keys.push(Arc::new(new_key));
+                keys.len() - 1
+            }
+        };
         if is_current {
-            keys[..=place].rotate_right(1);
+            // Move the key to the front of the list.
+            keys[..=index].rotate_right(1);
         }
         Ok(())
     }
 
     /// A cipher with the current key alone, which no rotation changes.
-    pub(crate) fn current(&self) -> Self {
+    pub(crate) fn with_current_key_only(&self) -> Self {
         Self { keys: RwLock::new(self.keys.read()[..1].to_vec()), random: SystemRandom::new() }
     }
 
     /// Whether one of the keys has this [`key_id`].
-    pub(crate) fn has(&self, id: &str) -> bool {
-        self.keys.read().iter().any(|key| hex(key.fingerprint) == id)
+    pub(crate) fn has_key_id(&self, id: &str) -> bool {
+        self.keys.read().iter().any(|key| fingerprint_to_key_id(key.fingerprint) == id)
     }
 
     /// The [`key_id`] of the current key.
-    pub(crate) fn id(&self) -> String {
-        hex(self.fingerprint())
+    pub(crate) fn current_key_id(&self) -> String {
+        fingerprint_to_key_id(self.current_fingerprint())
     }
 
     /// Eight bytes that identify the current key. Kept in the
     /// data directory, so that a wrong key is refused at open, not at the
     /// first secret.
-    pub(crate) fn fingerprint(&self) -> [u8; 8] {
+    pub(crate) fn current_fingerprint(&self) -> [u8; 8] {
         self.keys.read()[0].fingerprint
     }
 
@@ -122,23 +130,23 @@ impl Cipher {
     /// Decrypts what [`Cipher::encrypt`] returned for the same `key`.
     pub(crate) fn decrypt(&self, key: &str, encrypted: &[u8]) -> Result<Bytes, EncryptionError> {
         let (nonce, body) = encrypted.split_at_checked(NONCE_LEN).ok_or(EncryptionError)?;
-        let open = |candidate: &Arc<CipherKey>| {
+        let try_decrypt = |candidate: &Arc<CipherKey>| {
             let nonce = Nonce::try_assume_unique_for_key(nonce).ok()?;
             let mut buffer = body.to_vec();
             let plain = candidate.key.open_in_place(nonce, Aad::from(key.as_bytes()), &mut buffer);
             Some(Bytes::copy_from_slice(plain.ok()?))
         };
-        self.keys.read().iter().find_map(open).ok_or(EncryptionError)
+        self.keys.read().iter().find_map(try_decrypt).ok_or(EncryptionError)
     }
 }
 
 fn fingerprint(key: &[u8; 32]) -> [u8; 8] {
     let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key), b"skiff store key fingerprint");
-    std::array::from_fn(|place| tag.as_ref()[place])
+    std::array::from_fn(|index| tag.as_ref()[index])
 }
 
 /// A fingerprint as a [`key_id`].
-pub(crate) fn hex(fingerprint: [u8; 8]) -> String {
+pub(crate) fn fingerprint_to_key_id(fingerprint: [u8; 8]) -> String {
     format!("{:016x}", u64::from_be_bytes(fingerprint))
 }
 
@@ -163,7 +171,7 @@ mod tests {
         for (name, observed) in cases {
             assert_eq!(observed, Err(EncryptionError), "{name}");
         }
-        assert_ne!(cipher.fingerprint(), other.fingerprint());
+        assert_ne!(cipher.current_fingerprint(), other.current_fingerprint());
     }
 
     #[test]

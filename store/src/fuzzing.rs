@@ -21,8 +21,8 @@ pub fn record(data: &[u8]) {
         4 => drop(Proposal::decode(&framed(Kind::Change))),
         _ => {
             if let Ok(message) = PeerMessage::decode(&framed(Kind::Peer)) {
-                let again = PeerMessage::decode(&message.encode());
-                assert!(again.is_ok(), "a message that was read is not read again");
+                let decoded_again = PeerMessage::decode(&message.encode());
+                assert!(decoded_again.is_ok(), "a message that was read is not read again");
             }
         }
     }

@@ -93,7 +93,7 @@ pub(crate) struct Proposal {
 
 impl Change {
     /// Id of the changed member; zero for one that has no id yet.
-    pub(crate) fn member(&self) -> u64 {
+    pub(crate) fn member_id(&self) -> u64 {
         match self {
             Self::AddLearner { id, .. }
             | Self::Promote { id, .. }
@@ -131,7 +131,7 @@ impl From<Refusal> for StoreError {
 
 impl Members {
     /// A group of one.
-    pub(crate) fn single(id: u64) -> Self {
+    pub(crate) fn with_single_voter(id: u64) -> Self {
         Self { voters: vec![id], last_id: id, ..Self::default() }
     }
 
@@ -168,45 +168,52 @@ impl Members {
 
     /// Returns `change`, with the id of a new member, and the configuration
     /// change for Raft; or the reason why the change is refused.
-    pub(crate) fn plan(&self, change: Change) -> Result<(Change, ConfChangeV2), Refusal> {
+    pub(crate) fn plan_change(&self, change: Change) -> Result<(Change, ConfChangeV2), Refusal> {
         if self.is_joint() {
             return Err(Refusal::transient("another change is under way"));
         }
-        let voter = |id: u64| self.voters.contains(&id);
-        let learner = |id: u64| self.learners.contains(&id);
-        let known = |id: u64| {
-            if voter(id) || learner(id) { Ok(()) } else { Err(format!("there is no member {id}")) }
+        let is_voter = |id: u64| self.voters.contains(&id);
+        let is_learner = |id: u64| self.learners.contains(&id);
+        let require_member = |id: u64| {
+            if is_voter(id) || is_learner(id) {
+                Ok(())
+            } else {
+                Err(format!("there is no member {id}"))
+            }
         };
         let (change, steps) = match change {
             Change::AddLearner { contact, .. } => {
                 if let Some((id, _)) =
                     self.contacts.iter().find(|(_, other)| other.address == contact.address)
                 {
-                    let at = contact.address;
-                    return Err(format!("member {id} is at {at} already; remove it first").into());
+                    let address = contact.address;
+                    return Err(
+                        format!("member {id} is at {address} already; remove it first").into()
+                    );
                 }
-                let id = self.last_id.max(self.ids().last().copied().unwrap_or(0)) + 1;
+                let highest_current_id = self.ids().last().copied().unwrap_or(0);
+                let id = self.last_id.max(highest_current_id) + 1;
                 let step = (ConfChangeType::AddLearnerNode, id);
                 (Change::AddLearner { id, contact }, vec![step])
             }
             Change::Promote { id, replaces } => {
-                known(id)?;
-                if voter(id) {
+                require_member(id)?;
+                if is_voter(id) {
                     return Err(format!("member {id} is a voter already").into());
                 }
                 let mut steps = vec![(ConfChangeType::AddNode, id)];
-                if let Some(old) = replaces {
-                    if !voter(old) {
-                        return Err(format!("there is no voter {old}").into());
+                if let Some(replaced_id) = replaces {
+                    if !is_voter(replaced_id) {
+                        return Err(format!("there is no voter {replaced_id}").into());
                     }
-                    steps.push((ConfChangeType::RemoveNode, old));
+                    steps.push((ConfChangeType::RemoveNode, replaced_id));
                 } else if self.voters.len() >= MAX_VOTERS {
                     return Err(format!("the group has {MAX_VOTERS} voters already").into());
                 }
                 (change, steps)
             }
             Change::Remove { id } => {
-                known(id)?;
+                require_member(id)?;
                 if self.voters == [id] {
                     return Err(format!("member {id} is the only voter").into());
                 }
@@ -214,13 +221,13 @@ impl Members {
             }
             // Raft treats adding a member in its current role as no change.
             Change::Contact { id, .. } => {
-                known(id)?;
-                let same = if voter(id) {
+                require_member(id)?;
+                let add_in_same_role = if is_voter(id) {
                     ConfChangeType::AddNode
                 } else {
                     ConfChangeType::AddLearnerNode
                 };
-                (change, vec![(same, id)])
+                (change, vec![(add_in_same_role, id)])
             }
         };
         let steps: Vec<_> = steps
@@ -238,7 +245,7 @@ impl Members {
 
     /// The members after Raft has changed its configuration to `conf` because
     /// of `change`; `None` when it only left a joint configuration.
-    pub(crate) fn follow(&self, conf: &ConfState, change: Option<&Change>) -> Self {
+    pub(crate) fn after_conf_change(&self, conf: &ConfState, change: Option<&Change>) -> Self {
         let mut members = Self {
             group: self.group,
             last_id: self.last_id,
@@ -269,10 +276,15 @@ impl Members {
             put_u32(out, ids.len() as u32);
             ids.iter().for_each(|id| put_u64(out, *id));
         }
-        let highest = self.ids().last().copied().unwrap_or(0);
-        let more = !self.contacts.is_empty() || self.group != 0 || self.last_id > highest;
-        out.push(u8::from(self.auto_leave) | if more { MORE } else { 0 });
-        if more {
+        let highest_id = self.ids().last().copied().unwrap_or(0);
+        let has_extra_fields =
+            !self.contacts.is_empty() || self.group != 0 || self.last_id > highest_id;
+        let mut flags = u8::from(self.auto_leave);
+        if has_extra_fields {
+            flags |= EXTRA_FIELDS_FLAG;
+        }
+        out.push(flags);
+        if has_extra_fields {
             put_u64(out, self.group);
             put_u64(out, self.last_id);
             put_u32(out, self.contacts.len() as u32);
@@ -285,15 +297,15 @@ impl Members {
 
     /// Reads the members from a record.
     pub(crate) fn decode(reader: &mut Reader<'_>) -> Result<Self, WireError> {
-        let mut ids = || -> Result<Vec<u64>, WireError> {
+        let mut read_ids = || -> Result<Vec<u64>, WireError> {
             (0..reader.count()?).map(|_| reader.u64()).collect()
         };
-        let voters = ids()?;
-        let learners = ids()?;
-        let voters_outgoing = ids()?;
-        let learners_next = ids()?;
+        let voters = read_ids()?;
+        let learners = read_ids()?;
+        let voters_outgoing = read_ids()?;
+        let learners_next = read_ids()?;
         let flags = reader.u8()?;
-        if flags > MORE | 1 {
+        if flags > EXTRA_FIELDS_FLAG | 1 {
             return Err(WireError::Invalid("unknown flags of members"));
         }
         let auto_leave = flags & 1 != 0;
@@ -306,7 +318,7 @@ impl Members {
             ..Self::default()
         };
         members.last_id = members.ids().last().copied().unwrap_or(0);
-        if flags & MORE != 0 {
+        if flags & EXTRA_FIELDS_FLAG != 0 {
             members.group = reader.u64()?;
             members.last_id = reader.u64()?;
             for _ in 0..reader.count()? {
@@ -318,7 +330,7 @@ impl Members {
 }
 
 /// Flag: group, last id and contacts follow.
-const MORE: u8 = 2;
+const EXTRA_FIELDS_FLAG: u8 = 2;
 
 impl Contact {
     /// Appends the contact to a record.
@@ -374,7 +386,7 @@ impl Proposal {
             4 => Change::Contact { id, contact: Contact::decode(&mut reader)? },
             _ => return Err(WireError::Invalid("unknown change of members")),
         };
-        reader.end()?;
+        reader.expect_end()?;
         Ok(Self { origin, seq, change })
     }
 }
@@ -412,7 +424,7 @@ mod tests {
         Contact { address: address.into(), name: "m".into(), promote: true }
     }
 
-    fn three() -> Members {
+    fn three_voters_and_a_learner() -> Members {
         Members {
             voters: vec![1, 2, 3],
             learners: vec![5],
@@ -425,47 +437,62 @@ mod tests {
     #[test]
     fn changes_are_planned_or_refused() {
         let add = |address: &str| Change::AddLearner { id: 0, contact: contact(address) };
-        let five = Members { voters: vec![1, 2, 3, 4, 6], ..three() };
-        let joint = Members { voters_outgoing: vec![1, 2], ..three() };
+        let five_voters = Members { voters: vec![1, 2, 3, 4, 6], ..three_voters_and_a_learner() };
+        let joint = Members { voters_outgoing: vec![1, 2], ..three_voters_and_a_learner() };
         let cases = [
-            ("ids are never used again", three(), add("n:1"), Ok((8, 1))),
+            ("ids are never used again", three_voters_and_a_learner(), add("n:1"), Ok((8, 1))),
             (
                 "an address is used once",
-                three(),
+                three_voters_and_a_learner(),
                 add("a:1"),
                 Err("member 1 is at a:1 already; remove it first"),
             ),
-            ("promote", three(), Change::Promote { id: 5, replaces: None }, Ok((5, 1))),
-            ("replace", three(), Change::Promote { id: 5, replaces: Some(2) }, Ok((5, 2))),
+            (
+                "promote",
+                three_voters_and_a_learner(),
+                Change::Promote { id: 5, replaces: None },
+                Ok((5, 1)),
+            ),
+            (
+                "replace",
+                three_voters_and_a_learner(),
+                Change::Promote { id: 5, replaces: Some(2) },
+                Ok((5, 2)),
+            ),
             (
                 "replace nobody",
-                three(),
+                three_voters_and_a_learner(),
                 Change::Promote { id: 5, replaces: Some(9) },
                 Err("there is no voter 9"),
             ),
             (
                 "promote a voter",
-                three(),
+                three_voters_and_a_learner(),
                 Change::Promote { id: 2, replaces: None },
                 Err("member 2 is a voter already"),
             ),
             (
                 "promote nobody",
-                three(),
+                three_voters_and_a_learner(),
                 Change::Promote { id: 4, replaces: None },
                 Err("there is no member 4"),
             ),
             (
                 "a sixth voter",
-                five.clone(),
+                five_voters.clone(),
                 Change::Promote { id: 5, replaces: None },
                 Err("the group has 5 voters already"),
             ),
-            ("replace in five", five, Change::Promote { id: 5, replaces: Some(1) }, Ok((5, 2))),
-            ("remove", three(), Change::Remove { id: 3 }, Ok((3, 1))),
+            (
+                "replace in five",
+                five_voters,
+                Change::Promote { id: 5, replaces: Some(1) },
+                Ok((5, 2)),
+            ),
+            ("remove", three_voters_and_a_learner(), Change::Remove { id: 3 }, Ok((3, 1))),
             (
                 "remove the last",
-                Members::single(1),
+                Members::with_single_voter(1),
                 Change::Remove { id: 1 },
                 Err("member 1 is the only voter"),
             ),
@@ -473,8 +500,8 @@ mod tests {
         ];
         for (name, members, change, expected) in cases {
             let observed = members
-                .plan(change)
-                .map(|(change, conf)| (change.member(), conf.get_changes().len()));
+                .plan_change(change)
+                .map(|(change, conf)| (change.member_id(), conf.get_changes().len()));
             let is_transient = name == "two at once";
             let refusal = |why: &str| Refusal { why: why.to_owned(), is_transient };
             assert_eq!(observed, expected.map_err(refusal), "{name}");
@@ -491,21 +518,22 @@ mod tests {
             ("one whose addition is still on its way", 8, false),
         ];
         for (name, id, expected) in cases {
-            assert_eq!(three().has_removed(id), expected, "{name}");
+            assert_eq!(three_voters_and_a_learner().has_removed(id), expected, "{name}");
         }
-        let leaving = Members { voters_outgoing: vec![1, 2, 3, 4], ..three() };
+        let leaving = Members { voters_outgoing: vec![1, 2, 3, 4], ..three_voters_and_a_learner() };
         assert!(!leaving.has_removed(4), "the change is not complete");
         assert!(!Members::default().has_removed(2), "no members are known yet");
     }
 
     #[test]
     fn contacts_follow_their_members() {
-        let members = three();
+        let members = three_voters_and_a_learner();
         let mut conf = ConfState::from(&members);
-        let (change, _) = members.plan(Change::Promote { id: 5, replaces: Some(1) }).unwrap();
+        let (change, _) =
+            members.plan_change(Change::Promote { id: 5, replaces: Some(1) }).unwrap();
         conf.set_voters(vec![2, 3, 5]);
         conf.set_learners(vec![]);
-        let after = members.follow(&conf, Some(&change));
+        let after = members.after_conf_change(&conf, Some(&change));
         assert_eq!(after.contacts.keys().collect::<Vec<_>>(), [&5]);
         assert!(!after.contacts[&5].promote);
         assert_eq!(after.last_id, 7);
@@ -513,7 +541,11 @@ mod tests {
 
     #[test]
     fn members_and_changes_survive_encoding() {
-        for members in [Members::single(1), three(), Members { group: 9, ..Members::single(4) }] {
+        for members in [
+            Members::with_single_voter(1),
+            three_voters_and_a_learner(),
+            Members { group: 9, ..Members::with_single_voter(4) },
+        ] {
             let bytes = wire::frame(Kind::Bootstrap, |out| members.encode(out));
             let mut reader = wire::open_frame(Kind::Bootstrap, &bytes).unwrap();
             assert_eq!(Members::decode(&mut reader).unwrap(), members);

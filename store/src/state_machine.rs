@@ -43,7 +43,7 @@ pub(crate) struct StateMachine {
 
 /// Result of one applied transaction.
 #[derive(Debug)]
-pub(crate) struct Outcome {
+pub(crate) struct TxnOutcome {
     pub(crate) committed: Committed,
     /// In the order of the writes; empty if nothing changed.
     pub(crate) events: Vec<Arc<Event>>,
@@ -59,14 +59,17 @@ pub(crate) struct Conflict {
 impl StateMachine {
     /// Creates a state machine from saved entries.
     pub(crate) fn restore(entries: Entries, revision: Revision) -> Self {
-        let digest =
-            entries.values().fold(0u128, |sum, entry| sum.wrapping_add(entry_digest(entry)));
-        let bytes = entries.values().map(|entry| entry_bytes(entry)).sum();
+        let mut digest = 0u128;
+        let mut bytes = 0;
+        for entry in entries.values() {
+            digest = digest.wrapping_add(entry_digest(entry));
+            bytes += entry_bytes(entry);
+        }
         Self { entries, revision, digest, bytes }
     }
 
     /// Applies a transaction of a log entry of `term`.
-    pub(crate) fn apply_in_term(&mut self, txn: Txn, term: u64) -> Result<Outcome, StoreError> {
+    pub(crate) fn apply_in_term(&mut self, txn: Txn, term: u64) -> Result<TxnOutcome, StoreError> {
         // The entry's term is the same on every member, so all decide alike.
         for compare in &txn.compares {
             if let Compare::Term(required) = *compare
@@ -75,19 +78,20 @@ impl StateMachine {
                 return Err(StoreError::Deposed { term: required });
             }
         }
+
         self.apply(txn).map_err(|Conflict { key, current }| StoreError::Conflict { key, current })
     }
 
     /// Applies one transaction: all writes at one new revision, or none.
-    pub(crate) fn apply(&mut self, txn: Txn) -> Result<Outcome, Conflict> {
+    pub(crate) fn apply(&mut self, txn: Txn) -> Result<TxnOutcome, Conflict> {
         // Check all conditions first. Nothing can fail afterwards.
         for compare in &txn.compares {
-            self.check(compare)?;
+            self.check_condition(compare)?;
         }
 
         // Write at the next revision.
-        let revision = Revision(self.revision.0 + 1);
-        let mut outcome = Outcome {
+        let next_revision = Revision(self.revision.0 + 1);
+        let mut outcome = TxnOutcome {
             committed: Committed {
                 revision: self.revision,
                 entries: Vec::new(),
@@ -97,100 +101,119 @@ impl StateMachine {
         };
         for write in txn.writes {
             match write {
-                Write::Put(key, draft) => self.put(key, draft, revision, &mut outcome),
-                Write::Delete(key) => self.delete(&key, revision, &mut outcome),
+                Write::Put(key, draft) => self.apply_put(key, draft, next_revision, &mut outcome),
+                Write::Delete(key) => self.apply_delete(&key, next_revision, &mut outcome),
             }
         }
 
         // A transaction that changed nothing takes no revision: watchers would
         // wait for an event that never comes.
         if !outcome.events.is_empty() {
-            self.revision = revision;
-            outcome.committed.revision = revision;
+            self.revision = next_revision;
+            outcome.committed.revision = next_revision;
         }
         Ok(outcome)
     }
 
     /// Checks one condition on a key. The caller has checked the term already,
     /// which belongs to the log entry.
-    fn check(&self, compare: &Compare) -> Result<(), Conflict> {
-        let (key, holds) = match compare {
+    fn check_condition(&self, compare: &Compare) -> Result<(), Conflict> {
+        let (key, is_met) = match compare {
             Compare::Absent(key) => (key, !self.entries.contains_key(&**key)),
             Compare::Present(key) => (key, self.entries.contains_key(&**key)),
-            Compare::Unchanged(key, expected) => {
-                (key, self.entries.get(&**key).is_some_and(|entry| entry.modified == *expected))
+            Compare::Unchanged(key, expected_revision) => {
+                let entry = self.entries.get(&**key);
+                (key, entry.is_some_and(|entry| entry.modified == *expected_revision))
             }
             Compare::Term(_) => return Ok(()),
         };
-        if holds {
-            Ok(())
-        } else {
-            Err(Conflict { key: key.clone(), current: self.entries.get(&**key).cloned() })
+        if is_met {
+            return Ok(());
         }
+
+        let current = self.entries.get(&**key).cloned();
+        Err(Conflict { key: key.clone(), current })
     }
 
-    fn put(&mut self, key: Key, draft: Draft, revision: Revision, outcome: &mut Outcome) {
+    fn apply_put(&mut self, key: Key, draft: Draft, revision: Revision, outcome: &mut TxnOutcome) {
+        // Build the new entry. If the key exists, keep its creation revision. Also reuse the
+        // map's copy of the key, so that the key's text is in memory only once.
         let previous = self.entries.get(&*key).cloned();
-        let entry = Arc::new(Entry {
-            // The map's own key is reused, so that a key's text is kept once.
-            key: previous.as_ref().map_or(key, |previous| previous.key.clone()),
-            created: previous.as_ref().map_or(revision, |previous| previous.created),
-            modified: revision,
-            encrypted: draft.encrypted,
-            value: insert_revision(draft, revision),
-        });
+        let (key, created) = match &previous {
+            Some(previous) => (previous.key.clone(), previous.created),
+            None => (key, revision),
+        };
+        let encrypted = draft.encrypted;
+        let value = insert_revision(draft, revision);
+        let entry = Arc::new(Entry { key, value, created, modified: revision, encrypted });
+
+        // Replace the previous entry with the new entry.
         if let Some(previous) = &previous {
-            self.subtract(previous);
+            self.subtract_from_totals(previous);
         }
-        self.insert(&entry);
+        self.insert_entry(&entry);
+
+        // Report the change to the client and to watches.
         outcome.committed.entries.push(entry.clone());
         outcome.events.push(Arc::new(Event { revision, entry: Some(entry), previous }));
     }
 
-    fn delete(&mut self, key: &str, revision: Revision, outcome: &mut Outcome) {
+    fn apply_delete(&mut self, key: &str, revision: Revision, outcome: &mut TxnOutcome) {
         let Some(previous) = self.entries.remove(key) else { return };
-        self.subtract(&previous);
+        self.subtract_from_totals(&previous);
+
+        // Report the change to the client and to watches.
         outcome.committed.deleted.push(previous.clone());
         outcome.events.push(Arc::new(Event { revision, entry: None, previous: Some(previous) }));
     }
 
     /// Adds an entry to the map, the digest and the size.
-    fn insert(&mut self, entry: &Arc<Entry>) {
+    fn insert_entry(&mut self, entry: &Arc<Entry>) {
         self.digest = self.digest.wrapping_add(entry_digest(entry));
         self.bytes += entry_bytes(entry);
         self.entries.insert(entry.key.clone(), entry.clone());
     }
 
     /// Takes a replaced or deleted entry out of the digest and the size.
-    fn subtract(&mut self, entry: &Entry) {
+    fn subtract_from_totals(&mut self, entry: &Entry) {
         self.digest = self.digest.wrapping_sub(entry_digest(entry));
         self.bytes -= entry_bytes(entry);
     }
 
-    /// Applies a change from etcd: `now` is the entry after it, `None` if it
+    /// Applies a change from etcd: `new_entry` is the entry after it, `None` if it
     /// was deleted.
-    pub(crate) fn mirror(
+    pub(crate) fn apply_external_change(
         &mut self,
         key: &str,
-        now: Option<Entry>,
+        new_entry: Option<Entry>,
         revision: Revision,
     ) -> Option<Arc<Event>> {
         let previous = self.entries.get(key).cloned();
         if let Some(previous) = &previous {
-            self.subtract(previous);
+            self.subtract_from_totals(previous);
         }
-        let entry = now.map(|entry| {
-            // The map's own key is reused, so that a key's text is kept once.
-            let key = previous.as_ref().map_or(entry.key.clone(), |known| known.key.clone());
-            Arc::new(Entry { key, ..entry })
-        });
-        match &entry {
-            Some(entry) => self.insert(entry),
-            None => drop(self.entries.remove(key)),
-        }
+
+        let entry = match new_entry {
+            Some(mut entry) => {
+                // Reuse the map's copy of the key, so that its text is in memory only once.
+                if let Some(previous) = &previous {
+                    entry.key = previous.key.clone();
+                }
+                let entry = Arc::new(entry);
+                self.insert_entry(&entry);
+                Some(entry)
+            }
+            None => {
+                self.entries.remove(key);
+                None
+            }
+        };
         self.advance_to(revision);
-        (entry.is_some() || previous.is_some())
-            .then(|| Arc::new(Event { revision, entry, previous }))
+
+        if entry.is_none() && previous.is_none() {
+            return None;
+        }
+        Some(Arc::new(Event { revision, entry, previous }))
     }
 
     /// Advances to a revision without changes.
@@ -218,7 +241,7 @@ impl StateMachine {
 }
 
 /// Undoes `event` on `entries`, which must be the state right after it.
-pub(crate) fn undo(entries: &mut Entries, event: &Event) {
+pub(crate) fn undo_event(entries: &mut Entries, event: &Event) {
     match &event.previous {
         Some(previous) => entries.insert(previous.key.clone(), previous.clone()),
         None => entries.remove(&**event.key()),
@@ -226,25 +249,28 @@ pub(crate) fn undo(entries: &mut Entries, event: &Event) {
 }
 
 /// The entries of `range`, in key order.
-pub(crate) fn range<'a>(
+pub(crate) fn entries_in_range<'a>(
     entries: &'a Entries,
     range: &KeyRange,
 ) -> impl Iterator<Item = &'a Arc<Entry>> + use<'a> {
-    // A range that ends before it starts is empty, not a panic.
+    let start = Bound::Included(&*range.start);
     let end = match range.end.as_deref() {
+        // Treat a range that ends before its start as empty, to avoid a panic.
         Some(end) if *end < *range.start => Bound::Excluded(&*range.start),
         Some(end) => Bound::Excluded(end),
         None => Bound::Unbounded,
     };
-    entries.range::<_, str>((Bound::Included(&*range.start), end)).map(|(_, entry)| entry)
+    entries.range::<_, str>((start, end)).map(|(_, entry)| entry)
 }
 
 /// Inserts the revision into a draft's bytes, at the position that the draft
 /// names.
 pub(crate) fn insert_revision(draft: Draft, revision: Revision) -> Bytes {
-    // Moved, not cloned: a value with one owner needs no reference count.
-    let Some(at) = draft.revision_at else { return draft.bytes };
-    let (before, after) = draft.bytes.split_at(at as usize);
+    // Move the bytes instead of cloning them, because `Bytes` with only one owner needs no
+    // reference count.
+    let Some(offset) = draft.revision_at else { return draft.bytes };
+
+    let (before, after) = draft.bytes.split_at(offset as usize);
     let digits = revision.to_string();
     let mut value = BytesMut::with_capacity(draft.bytes.len() + digits.len());
     value.extend_from_slice(before);
@@ -264,9 +290,10 @@ pub(crate) fn entry_digest(entry: &Entry) -> u128 {
     context.update(&[u8::from(entry.encrypted)]);
     context.update(&entry.value);
     let hash = context.finish();
-    let mut half = [0; 16];
-    half.copy_from_slice(&hash.as_ref()[..16]);
-    u128::from_le_bytes(half)
+
+    let mut first_half = [0; 16];
+    first_half.copy_from_slice(&hash.as_ref()[..16]);
+    u128::from_le_bytes(first_half)
 }
 
 fn entry_bytes(entry: &Entry) -> u64 {
@@ -284,25 +311,25 @@ pub(crate) mod tests {
     /// Reference model: the same rules on plain maps, written as simply as
     /// possible.
     #[derive(Default)]
-    struct Model {
+    struct ReferenceModel {
         live: BTreeMap<String, (String, u64, u64)>,
         revision: u64,
     }
 
-    impl Model {
+    impl ReferenceModel {
         /// Returns the revision after the transaction, or the key whose
         /// condition failed.
         fn apply(&mut self, txn: &Txn) -> Result<u64, String> {
             for compare in &txn.compares {
-                let (key, holds) = match compare {
+                let (key, is_met) = match compare {
                     Compare::Absent(key) => (key, !self.live.contains_key(&**key)),
                     Compare::Present(key) => (key, self.live.contains_key(&**key)),
-                    Compare::Unchanged(key, at) => {
-                        (key, self.live.get(&**key).is_some_and(|live| live.2 == at.0))
+                    Compare::Unchanged(key, revision) => {
+                        (key, self.live.get(&**key).is_some_and(|live| live.2 == revision.0))
                     }
                     Compare::Term(_) => continue,
                 };
-                if !holds {
+                if !is_met {
                     return Err(key.to_string());
                 }
             }
@@ -312,8 +339,8 @@ pub(crate) mod tests {
                 match write {
                     Write::Put(key, draft) => {
                         let mut text = String::from_utf8(draft.bytes.to_vec()).unwrap();
-                        if let Some(at) = draft.revision_at {
-                            text.insert_str(at as usize, &next.to_string());
+                        if let Some(offset) = draft.revision_at {
+                            text.insert_str(offset as usize, &next.to_string());
                         }
                         let created = self.live.get(&**key).map_or(next, |live| live.1);
                         self.live.insert(key.to_string(), (text, created, next));
@@ -329,30 +356,36 @@ pub(crate) mod tests {
         }
     }
 
-    fn key() -> impl Strategy<Value = Key> {
+    fn arbitrary_key() -> impl Strategy<Value = Key> {
         (0..6u8).prop_map(|n| Key::from(format!("k{n}")))
     }
 
-    fn compare() -> impl Strategy<Value = Compare> {
+    fn arbitrary_compare() -> impl Strategy<Value = Compare> {
         prop_oneof![
-            key().prop_map(Compare::Absent),
-            key().prop_map(Compare::Present),
-            (key(), 0..20u64).prop_map(|(key, at)| Compare::Unchanged(key, Revision(at))),
+            arbitrary_key().prop_map(Compare::Absent),
+            arbitrary_key().prop_map(Compare::Present),
+            (arbitrary_key(), 0..20u64)
+                .prop_map(|(key, revision)| Compare::Unchanged(key, Revision(revision))),
         ]
     }
 
-    fn write() -> impl Strategy<Value = Write> {
+    fn arbitrary_write() -> impl Strategy<Value = Write> {
         let draft =
-            ("[a-c]{0,4}", any::<bool>(), 0..5u32).prop_map(|(text, encrypted, at)| Draft {
-                revision_at: (at as usize <= text.len()).then_some(at),
+            ("[a-c]{0,4}", any::<bool>(), 0..5u32).prop_map(|(text, encrypted, offset)| Draft {
+                revision_at: (offset as usize <= text.len()).then_some(offset),
                 bytes: Bytes::from(text),
                 encrypted,
             });
-        prop_oneof![3 => (key(), draft).prop_map(|(key, draft)| Write::Put(key, draft)), 1 => key().prop_map(Write::Delete)]
+        let put = (arbitrary_key(), draft).prop_map(|(key, draft)| Write::Put(key, draft));
+        let delete = arbitrary_key().prop_map(Write::Delete);
+        prop_oneof![3 => put, 1 => delete]
     }
 
-    pub(crate) fn txns() -> impl Strategy<Value = Vec<Txn>> {
-        let txn = (prop::collection::vec(compare(), 0..2), prop::collection::vec(write(), 0..4))
+    pub(crate) fn arbitrary_txns() -> impl Strategy<Value = Vec<Txn>> {
+        let txn = (
+            prop::collection::vec(arbitrary_compare(), 0..2),
+            prop::collection::vec(arbitrary_write(), 0..4),
+        )
             .prop_map(|(compares, mut writes)| {
                 // Writes are on distinct keys.
                 let mut seen = std::collections::HashSet::new();
@@ -364,9 +397,9 @@ pub(crate) mod tests {
 
     proptest! {
         #[test]
-        fn behaves_like_the_model(txns in txns()) {
+        fn behaves_like_the_model(txns in arbitrary_txns()) {
             let mut machine = StateMachine::default();
-            let mut model = Model::default();
+            let mut model = ReferenceModel::default();
             let mut undoing = Vec::new();
             for txn in txns {
                 let before = machine.entries().clone();
@@ -407,7 +440,7 @@ pub(crate) mod tests {
             // Undoing the events restores every earlier state.
             let mut entries = machine.entries().clone();
             for (before, events) in undoing.into_iter().rev() {
-                events.iter().rev().for_each(|event| undo(&mut entries, event));
+                events.iter().rev().for_each(|event| undo_event(&mut entries, event));
                 prop_assert!(entries == before);
             }
         }

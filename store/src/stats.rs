@@ -14,10 +14,10 @@ pub const SYNC_BUCKETS_MICROS: [u64; 10] =
     [100, 250, 500, 1_000, 2_500, 5_000, 10_000, 25_000, 100_000, 1_000_000];
 
 /// Duration from which a sync is slow: half of the default election time-out.
-const SLOW_SYNC: Duration = Duration::from_millis(500);
+const SLOW_SYNC_THRESHOLD: Duration = Duration::from_millis(500);
 
 /// Least time between two warnings of slow syncs.
-const WARNING_PAUSE: Duration = Duration::from_secs(60);
+const MIN_WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Statistics of the store at one moment.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -107,7 +107,7 @@ pub struct SlowSync {
     /// Its end.
     pub ended: Instant,
     /// Time of the last warning in the log.
-    warned: Instant,
+    last_warning_at: Instant,
 }
 
 /// Counters that the driver updates.
@@ -131,36 +131,39 @@ pub(crate) struct Counters {
 
 impl Counters {
     /// Counts one durable write.
-    pub(crate) fn synced(&self, took: Duration) {
+    pub(crate) fn record_sync(&self, took: Duration) {
         let micros = took.as_micros() as u64;
         self.syncs.fetch_add(1, Ordering::Relaxed);
         self.sync_micros.fetch_add(micros, Ordering::Relaxed);
         let bucket = SYNC_BUCKETS_MICROS.partition_point(|bound| *bound < micros);
         self.sync_buckets[bucket].fetch_add(1, Ordering::Relaxed);
-        if took >= SLOW_SYNC {
-            let mut last = self.slow_sync.lock();
+        if took >= SLOW_SYNC_THRESHOLD {
+            let mut last_slow_sync = self.slow_sync.lock();
             let now = Instant::now();
-            let warned = last.map(|last| last.warned).filter(|at| at.elapsed() < WARNING_PAUSE);
-            if warned.is_none() {
+            let recent_warning_at = last_slow_sync
+                .map(|slow_sync| slow_sync.last_warning_at)
+                .filter(|warned_at| warned_at.elapsed() < MIN_WARNING_INTERVAL);
+            if recent_warning_at.is_none() {
                 tracing::warn!(?took, "the store's disk is slow, and each write waits for it");
             }
-            *last = Some(SlowSync { took, ended: now, warned: warned.unwrap_or(now) });
+            let last_warning_at = recent_warning_at.unwrap_or(now);
+            *last_slow_sync = Some(SlowSync { took, ended: now, last_warning_at });
         }
     }
 
     /// Copies the counters into `stats`.
-    pub(crate) fn read(&self, stats: &mut Stats) {
-        let get = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
-        stats.member = get(&self.member);
-        stats.last_index = get(&self.last_index);
-        stats.snapshot_index = get(&self.snapshot_index);
-        stats.loaded_index = get(&self.loaded_index);
-        stats.log_bytes = get(&self.log_bytes);
-        stats.state_bytes = get(&self.state_bytes);
-        stats.transactions = get(&self.transactions);
-        stats.syncs = get(&self.syncs);
-        stats.sync_time = Duration::from_micros(get(&self.sync_micros));
-        stats.sync_histogram = std::array::from_fn(|bucket| get(&self.sync_buckets[bucket]));
+    pub(crate) fn copy_into(&self, stats: &mut Stats) {
+        let load = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
+        stats.member = load(&self.member);
+        stats.last_index = load(&self.last_index);
+        stats.snapshot_index = load(&self.snapshot_index);
+        stats.loaded_index = load(&self.loaded_index);
+        stats.log_bytes = load(&self.log_bytes);
+        stats.state_bytes = load(&self.state_bytes);
+        stats.transactions = load(&self.transactions);
+        stats.syncs = load(&self.syncs);
+        stats.sync_time = Duration::from_micros(load(&self.sync_micros));
+        stats.sync_histogram = std::array::from_fn(|bucket| load(&self.sync_buckets[bucket]));
     }
 }
 
@@ -172,13 +175,13 @@ mod tests {
     fn sync_times_fall_into_their_buckets() {
         let counters = Counters::default();
         for micros in [0, 100, 101, 1_000_000, 1_000_001] {
-            counters.synced(Duration::from_micros(micros));
+            counters.record_sync(Duration::from_micros(micros));
         }
         let mut stats = Stats::default();
-        counters.read(&mut stats);
+        counters.copy_into(&mut stats);
         assert_eq!(stats.sync_histogram, [2, 1, 0, 0, 0, 0, 0, 0, 0, 1, 1]);
         assert_eq!(stats.syncs, 5);
-        counters.synced(Duration::from_millis(499));
+        counters.record_sync(Duration::from_millis(499));
         assert_eq!(counters.slow_sync.lock().unwrap().took, Duration::from_micros(1_000_001));
     }
 }

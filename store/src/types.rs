@@ -53,19 +53,7 @@ impl KeyRange {
 
     /// Every key that begins with `prefix`.
     pub fn prefix(prefix: &str) -> Self {
-        // The first key after the range is the prefix with its last character
-        // raised by one. A character that cannot be raised is dropped and the
-        // one before it raised instead.
-        let mut chars = prefix.to_owned();
-        let mut end = None;
-        while let Some(last) = chars.pop() {
-            if let Some(next) = next_char(last) {
-                chars.push(next);
-                end = Some(Key::from(chars));
-                break;
-            }
-        }
-        Self { start: Key::from(prefix), end }
+        Self { start: Key::from(prefix), end: first_key_after_prefix(prefix) }
     }
 
     /// Whether `key` lies in the range.
@@ -74,12 +62,30 @@ impl KeyRange {
     }
 }
 
-/// Returns the character after `c`. UTF-8 bytes have the order of code points,
-/// so this is also the next one by bytes.
-fn next_char(c: char) -> Option<char> {
-    let next = u32::from(c) + 1;
-    // Surrogates are not characters; skip over them.
-    char::from_u32(if next == 0xD800 { 0xE000 } else { next })
+/// Returns the first key that sorts after all keys with this prefix, or `None` if there is no
+/// such key. For example, the result for `a/` is `a0`.
+fn first_key_after_prefix(prefix: &str) -> Option<Key> {
+    // Replace the last character with its successor. If the character has no successor, drop it
+    // and try the character before it.
+    let mut key = prefix.to_owned();
+    while let Some(last) = key.pop() {
+        if let Some(successor) = next_char(last) {
+            key.push(successor);
+            return Some(Key::from(key));
+        }
+    }
+    None
+}
+
+/// Returns the character with the next code point, or `None` after the highest one. UTF-8
+/// preserves the order of code points, so the result is also the next character in byte order.
+fn next_char(character: char) -> Option<char> {
+    let mut code_point = u32::from(character) + 1;
+    // Skip the surrogates (0xD800 to 0xDFFF), because they are not characters.
+    if code_point == 0xD800 {
+        code_point = 0xE000;
+    }
+    char::from_u32(code_point)
 }
 
 /// A value to be written.

@@ -11,64 +11,64 @@ use skiff_store::{
 
 const SECRET: &str = "TOP-SECRET";
 
-fn config(dir: &Path) -> StoreConfig {
+fn store_config(dir: &Path) -> StoreConfig {
     StoreConfig::new(dir.join("store"), [5; 32])
 }
 
-fn put(name: &str, text: String, encrypted: bool) -> Txn {
+fn put_txn(name: &str, text: String, encrypted: bool) -> Txn {
     let draft = Draft { bytes: Bytes::from(text), revision_at: None, encrypted };
     Txn::default().write(Write::Put(Key::from(name), draft))
 }
 
-async fn fill(store: &Store, from: u64, to: u64) {
+async fn write_sample_data(store: &Store, from: u64, to: u64) {
     for n in from..to {
         let text = format!("{SECRET} {n} {}", "y".repeat((n * 131 % 3000) as usize));
-        store.commit(put(&format!("key/{}", n % 150), text, true)).await.unwrap();
-        store.commit(put(&format!("plain/{n}"), n.to_string(), false)).await.unwrap();
+        store.commit(put_txn(&format!("key/{}", n % 150), text, true)).await.unwrap();
+        store.commit(put_txn(&format!("plain/{n}"), n.to_string(), false)).await.unwrap();
     }
 }
 
-fn entries(store: &Store) -> Vec<Arc<Entry>> {
+fn all_entries(store: &Store) -> Vec<Arc<Entry>> {
     store.snapshot().range(&KeyRange::all()).cloned().collect()
 }
 
 /// Backs `store` up during writes. Returns the file and the expected state.
-async fn back_up(store: &Store, dir: &Path) -> (PathBuf, Revision, Vec<Arc<Entry>>) {
+async fn back_up_during_writes(store: &Store, dir: &Path) -> (PathBuf, Revision, Vec<Arc<Entry>>) {
     let backup = store.backup().await.unwrap();
     let contents = backup.contents();
-    let held = entries(store);
+    let expected = all_entries(store);
     assert_eq!(contents.revision, store.revision());
     let mut file = Vec::new();
     for (n, piece) in backup.enumerate() {
         file.extend_from_slice(&piece.unwrap());
         if n % 2 == 0 {
             // The backup keeps the state of its start.
-            store.commit(put(&format!("later/{n}"), "later".into(), false)).await.unwrap();
+            store.commit(put_txn(&format!("later/{n}"), "later".into(), false)).await.unwrap();
             store.commit(Txn::default().write(Write::Delete(Key::from("plain/0")))).await.unwrap();
         }
     }
     let path = dir.join("backup");
     std::fs::write(&path, file).unwrap();
     assert_eq!(inspect(&path).unwrap(), contents);
-    (path, contents.revision, held)
+    (path, contents.revision, expected)
 }
 
 #[tokio::test]
 async fn a_restored_store_continues_after_the_backup() {
     let old = tempfile::tempdir().unwrap();
     let new = tempfile::tempdir().unwrap();
-    let store = Store::open(config(old.path())).await.unwrap();
-    fill(&store, 0, 400).await;
-    let (backup, revision, held) = back_up(&store, old.path()).await;
+    let store = Store::open(store_config(old.path())).await.unwrap();
+    write_sample_data(&store, 0, 400).await;
+    let (backup, revision, expected) = back_up_during_writes(&store, old.path()).await;
     assert!(std::fs::metadata(&backup).unwrap().len() > 3 * (64 << 10), "several pieces");
     assert!(store.revision() > revision, "it was written to meanwhile");
     let newest = store.revision();
     store.close().await.unwrap();
 
-    let restored = restore(&config(new.path()), &backup).unwrap();
-    assert_eq!((restored.revision, restored.keys), (revision, held.len() as u64));
-    let store = Store::open(config(new.path())).await.unwrap();
-    assert_eq!(entries(&store), held);
+    let restored = restore(&store_config(new.path()), &backup).unwrap();
+    assert_eq!((restored.revision, restored.keys), (revision, expected.len() as u64));
+    let store = Store::open(store_config(new.path())).await.unwrap();
+    assert_eq!(all_entries(&store), expected);
     assert_eq!(store.revision(), Revision(revision.0 + REVISION_GAP));
     // A client of the old group is told to list again, instead of waiting
     // forever.
@@ -76,15 +76,15 @@ async fn a_restored_store_continues_after_the_backup() {
         let error = store.watch(KeyRange::all(), known).unwrap_err();
         assert!(matches!(error, StoreError::Compacted { .. }), "{error}");
     }
-    let again = store.commit(put("again", "1".into(), false)).await.unwrap();
+    let again = store.commit(put_txn("again", "1".into(), false)).await.unwrap();
     assert_eq!(again.revision, Revision(revision.0 + REVISION_GAP + 1));
     store.close().await.unwrap();
-    let store = Store::open(config(new.path())).await.unwrap();
-    assert_eq!(entries(&store).len(), held.len() + 1);
+    let store = Store::open(store_config(new.path())).await.unwrap();
+    assert_eq!(all_entries(&store).len(), expected.len() + 1);
     assert_eq!(store.revision(), again.revision);
     store.close().await.unwrap();
 
-    let error = restore(&config(new.path()), &backup).unwrap_err();
+    let error = restore(&store_config(new.path()), &backup).unwrap_err();
     assert!(matches!(error, BackupError::Exists(_)), "{error}");
 }
 
@@ -105,9 +105,9 @@ async fn an_empty_store_can_be_backed_up() {
 #[tokio::test]
 async fn secrets_stay_encrypted_and_foreign_damaged_and_newer_files_are_refused() {
     let dir = tempfile::tempdir().unwrap();
-    let store = Store::open(config(dir.path())).await.unwrap();
-    fill(&store, 0, 60).await;
-    let (path, ..) = back_up(&store, dir.path()).await;
+    let store = Store::open(store_config(dir.path())).await.unwrap();
+    write_sample_data(&store, 0, 60).await;
+    let (path, ..) = back_up_during_writes(&store, dir.path()).await;
     store.close().await.unwrap();
     let whole = std::fs::read(&path).unwrap();
     assert!(memchr::memmem::find(&whole, SECRET.as_bytes()).is_none());
@@ -117,7 +117,7 @@ async fn secrets_stay_encrypted_and_foreign_damaged_and_newer_files_are_refused(
     let try_restore = |content: &[u8]| {
         std::fs::write(&path, content).unwrap();
         let inspected = inspect(&path);
-        let restored = restore(&config(new.path()), &path);
+        let restored = restore(&store_config(new.path()), &path);
         assert!(!new.path().join("store").exists(), "nothing is left of a refused one");
         let restored = restored.unwrap_err();
         assert_eq!(inspected.unwrap_err().to_string(), restored.to_string());
@@ -127,10 +127,10 @@ async fn secrets_stay_encrypted_and_foreign_damaged_and_newer_files_are_refused(
         let error = try_restore(&whole[..cut]);
         assert!(matches!(error, BackupError::Damaged(_)), "{cut}: {error}");
     }
-    for at in (15..whole.len()).step_by(whole.len() / 40) {
+    for offset in (15..whole.len()).step_by(whole.len() / 40) {
         let mut flipped = whole.clone();
-        flipped[at] ^= 4;
-        assert!(matches!(try_restore(&flipped), BackupError::Damaged(_)), "{at}");
+        flipped[offset] ^= 4;
+        assert!(matches!(try_restore(&flipped), BackupError::Damaged(_)), "{offset}");
     }
     let longer = [&whole[..], b"!"].concat();
     assert!(matches!(try_restore(&longer), BackupError::Damaged(_)));
@@ -143,7 +143,7 @@ async fn secrets_stay_encrypted_and_foreign_damaged_and_newer_files_are_refused(
     // Only the restoration needs the key.
     std::fs::write(&path, &whole).unwrap();
     inspect(&path).unwrap();
-    let other = StoreConfig { encryption_key: [6; 32], ..config(new.path()) };
+    let other = StoreConfig { encryption_key: [6; 32], ..store_config(new.path()) };
     assert!(matches!(restore(&other, &path), Err(BackupError::Key)));
 }
 
@@ -151,13 +151,13 @@ async fn secrets_stay_encrypted_and_foreign_damaged_and_newer_files_are_refused(
 async fn a_restored_store_whose_snapshot_is_lost_does_not_start_empty() {
     let dir = tempfile::tempdir().unwrap();
     let new = tempfile::tempdir().unwrap();
-    let store = Store::open(config(dir.path())).await.unwrap();
-    fill(&store, 0, 10).await;
-    let (path, ..) = back_up(&store, dir.path()).await;
+    let store = Store::open(store_config(dir.path())).await.unwrap();
+    write_sample_data(&store, 0, 10).await;
+    let (path, ..) = back_up_during_writes(&store, dir.path()).await;
     store.close().await.unwrap();
-    restore(&config(new.path()), &path).unwrap();
+    restore(&store_config(new.path()), &path).unwrap();
     skiff_files::remove_tree(&new.path().join("store").join("snapshot")).unwrap();
-    let error = Store::open(config(new.path())).await.unwrap_err();
+    let error = Store::open(store_config(new.path())).await.unwrap_err();
     assert!(
         matches!(&error, StoreError::Damaged(reason) if reason.contains("has no snapshot")),
         "{error}"
@@ -167,7 +167,7 @@ async fn a_restored_store_whose_snapshot_is_lost_does_not_start_empty() {
 #[tokio::test]
 async fn watches_get_an_error_after_a_compaction() {
     let store = Store::memory().await.unwrap();
-    fill(&store, 0, 10).await;
+    write_sample_data(&store, 0, 10).await;
     store.compact(Revision(12)).unwrap();
     assert_eq!(store.stats().compacted, Revision(12));
     let error = store.watch(KeyRange::all(), Revision(11)).unwrap_err();
@@ -181,17 +181,17 @@ async fn watches_get_an_error_after_a_compaction() {
 #[tokio::test]
 async fn no_restore_repeats_a_revision() {
     let dir = tempfile::tempdir().unwrap();
-    let mut store = Store::open(config(dir.path())).await.unwrap();
+    let mut store = Store::open(store_config(dir.path())).await.unwrap();
     let mut backup = PathBuf::new();
     // Each backup twice, on another machine. At last the clock is behind what was used.
     for (round, used) in [0, 0, 0, 0, 1 << 52].map(Revision).into_iter().enumerate() {
         if round % 2 == 0 {
-            (backup, ..) = back_up(&store, dir.path()).await;
+            (backup, ..) = back_up_during_writes(&store, dir.path()).await;
         }
-        fill(&store, 0, 3).await;
+        write_sample_data(&store, 0, 3).await;
         let seen = store.revision().max(used);
         store.close().await.unwrap();
-        let config = config(&dir.path().join(round.to_string()));
+        let config = store_config(&dir.path().join(round.to_string()));
         restore_after(&config, &backup, used).unwrap();
         store = Store::open(config).await.unwrap();
         let error = store.watch(KeyRange::all(), seen).unwrap_err();
@@ -203,20 +203,20 @@ async fn no_restore_repeats_a_revision() {
 #[tokio::test]
 async fn a_restore_works_on_another_disk_and_after_an_interruption() {
     let [old, new, disk] = [(); 3].map(|()| tempfile::tempdir().unwrap());
-    let store = Store::open(config(old.path())).await.unwrap();
-    fill(&store, 0, 3).await;
-    let (backup, _, held) = back_up(&store, old.path()).await;
+    let store = Store::open(store_config(old.path())).await.unwrap();
+    write_sample_data(&store, 0, 3).await;
+    let (backup, _, expected) = back_up_during_writes(&store, old.path()).await;
     store.close().await.unwrap();
     std::fs::create_dir(disk.path().join("lost+found")).unwrap();
     std::os::unix::fs::symlink(disk.path(), new.path().join("store")).unwrap();
-    restore(&config(new.path()), &backup).unwrap();
+    restore(&store_config(new.path()), &backup).unwrap();
 
     std::fs::write(disk.path().join("RESTORING"), "").unwrap();
-    let error = Store::open(config(new.path())).await.unwrap_err();
+    let error = Store::open(store_config(new.path())).await.unwrap_err();
     assert!(error.to_string().contains("did not finish"), "{error}");
-    restore(&config(new.path()), &backup).unwrap();
-    let store = Store::open(config(new.path())).await.unwrap();
-    assert_eq!(entries(&store), held);
+    restore(&store_config(new.path()), &backup).unwrap();
+    let store = Store::open(store_config(new.path())).await.unwrap();
+    assert_eq!(all_entries(&store), expected);
     assert!(disk.path().join("lost+found").exists());
     store.close().await.unwrap();
 }

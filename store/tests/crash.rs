@@ -17,13 +17,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use skiff_store::{Draft, Key, KeyRange, Revision, Store, StoreConfig, StoreError, Txn, Write};
 
-const DIR: &str = "SKIFF_STORE_CRASH_DIR";
-const ROUND: &str = "SKIFF_STORE_CRASH_ROUND";
+const DIR_VARIABLE: &str = "SKIFF_STORE_CRASH_DIR";
+const ROUND_VARIABLE: &str = "SKIFF_STORE_CRASH_ROUND";
 const WRITERS: u64 = 8;
 const WRITES: u64 = 1000;
 const ROUNDS: u64 = 8;
 
-fn config(dir: &Path, round: u64) -> StoreConfig {
+fn store_config(dir: &Path, round: u64) -> StoreConfig {
     let snapshot_log_bytes = if round.is_multiple_of(2) { 8 << 20 } else { 50_000 };
     StoreConfig { snapshot_log_bytes, ..StoreConfig::new(dir, [3; 32]) }
 }
@@ -32,12 +32,13 @@ fn config(dir: &Path, round: u64) -> StoreConfig {
 #[test]
 #[ignore = "runs as the child of the crash test"]
 fn child() {
-    let (Ok(dir), Ok(round)) = (std::env::var(DIR), std::env::var(ROUND)) else { return };
+    let Ok(dir) = std::env::var(DIR_VARIABLE) else { return };
+    let Ok(round) = std::env::var(ROUND_VARIABLE) else { return };
     let round: u64 = round.parse().unwrap();
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
     runtime.block_on(async {
-        let store = Store::open(config(Path::new(&dir), round)).await.unwrap();
+        let store = Store::open(store_config(Path::new(&dir), round)).await.unwrap();
         let mut tasks = tokio::task::JoinSet::new();
         for writer in 0..WRITERS {
             let store = store.clone();
@@ -79,8 +80,8 @@ fn nothing_acknowledged_is_lost() {
     for round in 0..ROUNDS {
         let mut child = Command::new(std::env::current_exe().unwrap())
             .args(["child", "--exact", "--ignored", "--nocapture", "--test-threads=1"])
-            .env(DIR, dir.path())
-            .env(ROUND, round.to_string())
+            .env(DIR_VARIABLE, dir.path())
+            .env(ROUND_VARIABLE, round.to_string())
             .stdout(Stdio::piped())
             .stderr(Stdio::null())
             .spawn()
@@ -91,8 +92,8 @@ fn nothing_acknowledged_is_lost() {
         for line in BufReader::new(child.stdout.take().unwrap()).lines() {
             let line = line.unwrap();
             // The first one shares its line with the test's name.
-            if let Some((_, rest)) = line.split_once("ACK ") {
-                let fields: Vec<_> = rest.split(' ').collect();
+            if let Some((_, acknowledgement)) = line.split_once("ACK ") {
+                let fields: Vec<_> = acknowledgement.split(' ').collect();
                 let [revision, name, value] = fields[..] else { continue };
                 acknowledged.insert(name.into(), (revision.parse().unwrap(), value.into()));
                 count += 1;
@@ -111,7 +112,7 @@ fn nothing_acknowledged_is_lost() {
             // starts from the files of a crash.
             let copy = tempfile::tempdir().unwrap();
             let dir = if round % 2 == 1 { copy_dir(dir.path(), copy.path()) } else { dir.path() };
-            let store = Store::open(config(dir, round)).await.unwrap();
+            let store = Store::open(store_config(dir, round)).await.unwrap();
             let snapshot = store.snapshot();
             for (name, (revision, value)) in &acknowledged {
                 let entry =
@@ -155,7 +156,7 @@ async fn check_history(store: &Store) {
     let floor = store.stats().compacted;
     let mut watch = store.watch(KeyRange::all(), floor).unwrap();
     let mut expected = floor.0;
-    let mut last: BTreeMap<Key, Revision> = BTreeMap::new();
+    let mut last_revisions: BTreeMap<Key, Revision> = BTreeMap::new();
     while watch.revision() < store.revision() {
         let events = match watch.next().await {
             Err(StoreError::Compacted { .. }) => panic!("the window moved without a write"),
@@ -164,14 +165,16 @@ async fn check_history(store: &Store) {
         for event in events {
             expected += 1;
             assert_eq!(event.revision, Revision(expected));
-            if let (Some(previous), Some(known)) = (&event.previous, last.get(event.key())) {
+            if let (Some(previous), Some(known)) =
+                (&event.previous, last_revisions.get(event.key()))
+            {
                 assert_eq!(previous.modified, *known, "{}", event.key());
             }
-            last.insert(event.key().clone(), event.revision);
+            last_revisions.insert(event.key().clone(), event.revision);
         }
     }
     assert_eq!(Revision(expected), store.revision());
-    for (key, revision) in last {
+    for (key, revision) in last_revisions {
         assert_eq!(store.snapshot().get(&key).unwrap().modified, revision);
     }
 }

@@ -12,82 +12,89 @@ use skiff_store::{
     Draft, Entry, Key, KeyRange, Revision, Store, StoreConfig, StoreError, Txn, Write,
 };
 
-use crate::snapshots::until_covered;
+use crate::snapshots::wait_for_snapshot;
 
-const CHILD_DIR: &str = "SKIFF_STORE_DAMAGE_DIR";
+const CHILD_DIR_VARIABLE: &str = "SKIFF_STORE_DAMAGE_DIR";
 
-fn put(name: &str, text: &str, encrypted: bool) -> Txn {
+fn put_txn(name: &str, text: &str, encrypted: bool) -> Txn {
     let draft =
         Draft { bytes: Bytes::copy_from_slice(text.as_bytes()), revision_at: None, encrypted };
     Txn::default().write(Write::Put(Key::from(name), draft))
 }
 
-fn config(dir: &Path) -> StoreConfig {
+fn store_config(dir: &Path) -> StoreConfig {
     StoreConfig { snapshot_log_bytes: 100_000, ..StoreConfig::new(dir, [5; 32]) }
 }
 
-async fn fill(store: &Store, writes: u32) {
+async fn write_sample_data(store: &Store, writes: u32) {
     for n in 0..writes {
         let text = format!("value {n} {}", "y".repeat((n * 31 % 700) as usize));
-        store.commit(put(&format!("key/{}", n % 97), &text, n % 4 == 0)).await.unwrap();
+        store.commit(put_txn(&format!("key/{}", n % 97), &text, n % 4 == 0)).await.unwrap();
     }
 }
 
-fn visible(store: &Store) -> (Revision, Vec<Arc<Entry>>) {
+fn revision_and_entries(store: &Store) -> (Revision, Vec<Arc<Entry>>) {
     let snapshot = store.snapshot();
     (snapshot.revision(), snapshot.range(&KeyRange::all()).cloned().collect())
 }
 
-fn files(dir: &Path) -> Vec<PathBuf> {
-    let mut found = Vec::new();
+fn list_files_recursively(dir: &Path) -> Vec<PathBuf> {
+    let mut paths = Vec::new();
     for file in std::fs::read_dir(dir).unwrap() {
         let file = file.unwrap();
         if file.file_type().unwrap().is_dir() {
-            found.extend(files(&file.path()));
+            paths.extend(list_files_recursively(&file.path()));
         } else {
-            found.push(file.path());
+            paths.push(file.path());
         }
     }
-    found
+    paths
 }
 
-fn size(dir: &Path) -> u64 {
+fn disk_usage_bytes(dir: &Path) -> u64 {
     use std::os::unix::fs::MetadataExt;
     // A file may be gone by the time it is looked at.
-    files(dir).iter().filter_map(|file| Some(file.metadata().ok()?.blocks() * 512)).sum()
+    list_files_recursively(dir)
+        .iter()
+        .filter_map(|file| Some(file.metadata().ok()?.blocks() * 512))
+        .sum()
 }
 
 fn copy_dir(from: &Path, to: &Path) {
-    for file in files(from) {
+    for file in list_files_recursively(from) {
         let target = to.join(file.strip_prefix(from).unwrap());
         std::fs::create_dir_all(target.parent().unwrap()).unwrap();
         std::fs::copy(&file, target).unwrap();
     }
 }
 
-fn newest(dir: &Path, suffix: &str) -> PathBuf {
-    files(dir).into_iter().filter(|file| file.to_string_lossy().ends_with(suffix)).max().unwrap()
+fn newest_file_with_suffix(dir: &Path, suffix: &str) -> PathBuf {
+    list_files_recursively(dir)
+        .into_iter()
+        .filter(|file| file.to_string_lossy().ends_with(suffix))
+        .max()
+        .unwrap()
 }
 
-fn flip(file: &Path, at: usize) {
+fn flip_bit_in_file(file: &Path, offset: usize) {
     let mut content = std::fs::read(file).unwrap();
-    content[at] ^= 0x10;
+    content[offset] ^= 0x10;
     std::fs::write(file, content).unwrap();
 }
 
 /// Creates a store that was closed cleanly, and returns its state.
-async fn closed_store(writes: u32) -> (tempfile::TempDir, (Revision, Vec<Arc<Entry>>)) {
+async fn create_closed_store(writes: u32) -> (tempfile::TempDir, (Revision, Vec<Arc<Entry>>)) {
     let dir = tempfile::tempdir().unwrap();
-    let store = Store::open(config(dir.path())).await.unwrap();
-    fill(&store, writes).await;
-    let held = visible(&store);
+    let store = Store::open(store_config(dir.path())).await.unwrap();
+    write_sample_data(&store, writes).await;
+    let state = revision_and_entries(&store);
     store.close().await.unwrap();
-    (dir, held)
+    (dir, state)
 }
 
 #[tokio::test]
 async fn a_damaged_state_tree_is_rebuilt() {
-    let (dir, held) = closed_store(600).await;
+    let (dir, expected) = create_closed_store(600).await;
     let tree = dir.path().join("state").join("db");
     let len = std::fs::metadata(&tree).unwrap().len() as usize;
     // Different positions in the file, each in a separate copy.
@@ -95,7 +102,7 @@ async fn a_damaged_state_tree_is_rebuilt() {
         let copy = tempfile::tempdir().unwrap();
         copy_dir(dir.path(), copy.path());
         let file = copy.path().join("state").join("db");
-        flip(&file, (n * len / 24 + n * 13) % len);
+        flip_bit_in_file(&file, (n * len / 24 + n * 13) % len);
         if n % 5 == 0 {
             std::fs::OpenOptions::new()
                 .write(true)
@@ -104,13 +111,13 @@ async fn a_damaged_state_tree_is_rebuilt() {
                 .set_len((len * n / 24) as u64)
                 .unwrap();
         }
-        let store = Store::open(config(copy.path())).await.unwrap();
-        assert_eq!(visible(&store), held, "place {n}");
-        fill(&store, 20).await;
-        let held = visible(&store);
+        let store = Store::open(store_config(copy.path())).await.unwrap();
+        assert_eq!(revision_and_entries(&store), expected, "place {n}");
+        write_sample_data(&store, 20).await;
+        let expected = revision_and_entries(&store);
         store.close().await.unwrap();
-        let store = Store::open(config(copy.path())).await.unwrap();
-        assert_eq!(visible(&store), held, "place {n}, after the repair");
+        let store = Store::open(store_config(copy.path())).await.unwrap();
+        assert_eq!(revision_and_entries(&store), expected, "place {n}, after the repair");
         store.close().await.unwrap();
     }
 }
@@ -119,12 +126,12 @@ async fn a_damaged_state_tree_is_rebuilt() {
 #[test]
 #[ignore = "runs as the child of another test"]
 fn open_without_unwinding() {
-    let Ok(dir) = std::env::var(CHILD_DIR) else { return };
+    let Ok(dir) = std::env::var(CHILD_DIR_VARIABLE) else { return };
     // Aborts on a panic, like a release build.
     std::panic::set_hook(Box::new(|_| std::process::abort()));
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(async {
-        let store = Store::open(config(Path::new(&dir))).await.unwrap();
+        let store = Store::open(store_config(Path::new(&dir))).await.unwrap();
         println!("REVISION {}", store.revision());
         store.close().await.unwrap();
     });
@@ -132,46 +139,46 @@ fn open_without_unwinding() {
 
 #[tokio::test]
 async fn a_damaged_state_tree_is_rebuilt_where_a_panic_ends_the_process() {
-    let (dir, (revision, _)) = closed_store(600).await;
+    let (dir, (revision, _)) = create_closed_store(600).await;
     let len = std::fs::metadata(dir.path().join("state").join("db")).unwrap().len() as usize;
     for n in 0..8 {
         let copy = tempfile::tempdir().unwrap();
         copy_dir(dir.path(), copy.path());
         let file = copy.path().join("state").join("db");
         if n % 2 == 0 {
-            flip(&file, (n * len / 8 + n * 13) % len);
+            flip_bit_in_file(&file, (n * len / 8 + n * 13) % len);
         } else {
             std::fs::write(&file, &std::fs::read(&file).unwrap()[..len * n / 8]).unwrap();
         }
         let output = std::process::Command::new(std::env::current_exe().unwrap())
             .args(["open_without_unwinding", "--exact", "--ignored", "--nocapture"])
-            .env(CHILD_DIR, copy.path())
+            .env(CHILD_DIR_VARIABLE, copy.path())
             .output()
             .unwrap();
-        let said = String::from_utf8_lossy(&output.stdout);
-        assert!(output.status.success(), "place {n}: {}: {said}", output.status);
-        assert!(said.contains(&format!("REVISION {revision}")), "place {n}: {said}");
+        let stdout = String::from_utf8_lossy(&output.stdout);
+        assert!(output.status.success(), "place {n}: {}: {stdout}", output.status);
+        assert!(stdout.contains(&format!("REVISION {revision}")), "place {n}: {stdout}");
     }
 }
 
 #[tokio::test]
 async fn a_tree_that_was_in_use_is_rebuilt() {
-    let (dir, held) = closed_store(100).await;
+    let (dir, expected) = create_closed_store(100).await;
     std::fs::write(dir.path().join("state.busy"), b"").unwrap();
-    let store = Store::open(config(dir.path())).await.unwrap();
-    assert_eq!(visible(&store), held);
+    let store = Store::open(store_config(dir.path())).await.unwrap();
+    assert_eq!(revision_and_entries(&store), expected);
     assert!(store.stats().loaded_index < store.stats().applied_index - 1, "{:?}", store.stats());
     store.close().await.unwrap();
     assert!(!dir.path().join("state.busy").exists());
-    let store = Store::open(config(dir.path())).await.unwrap();
+    let store = Store::open(store_config(dir.path())).await.unwrap();
     assert_eq!(store.stats().loaded_index, store.stats().applied_index - 1, "the tree is back");
     store.close().await.unwrap();
 }
 
 #[tokio::test]
 async fn a_damaged_log_refuses_to_start() {
-    let (dir, _) = closed_store(300).await;
-    let log = newest(&dir.path().join("log"), ".raftlog");
+    let (dir, _) = create_closed_store(300).await;
+    let log = newest_file_with_suffix(&dir.path().join("log"), ".raftlog");
     let len = std::fs::metadata(&log).unwrap().len() as usize;
     let mut refused = 0;
     for n in 1..16 {
@@ -179,8 +186,11 @@ async fn a_damaged_log_refuses_to_start() {
         copy_dir(dir.path(), copy.path());
         // After a clean close every byte of the log matters, except in dropped
         // entries.
-        flip(&newest(&copy.path().join("log"), ".raftlog"), len * n / 16);
-        match Store::open(config(copy.path())).await {
+        flip_bit_in_file(
+            &newest_file_with_suffix(&copy.path().join("log"), ".raftlog"),
+            len * n / 16,
+        );
+        match Store::open(store_config(copy.path())).await {
             Ok(store) => assert_eq!(store.stats().last_index, 303, "place {n}"),
             Err(StoreError::Damaged(reason)) => {
                 assert!(reason.contains("log is damaged"), "{reason}");
@@ -195,11 +205,11 @@ async fn a_damaged_log_refuses_to_start() {
 #[tokio::test]
 async fn a_log_that_lost_its_end_refuses_to_start() {
     // Truncated after a clean close: the number of batches is known.
-    let (dir, _) = closed_store(300).await;
-    let log = newest(&dir.path().join("log"), ".raftlog");
+    let (dir, _) = create_closed_store(300).await;
+    let log = newest_file_with_suffix(&dir.path().join("log"), ".raftlog");
     let len = std::fs::metadata(&log).unwrap().len();
     std::fs::OpenOptions::new().write(true).open(&log).unwrap().set_len(len - 100).unwrap();
-    let error = Store::open(config(dir.path())).await.unwrap_err();
+    let error = Store::open(store_config(dir.path())).await.unwrap_err();
     assert!(error.to_string().contains("log is damaged"), "{error}");
 }
 
@@ -210,21 +220,24 @@ async fn damage_inside_the_log_is_not_taken_for_a_torn_write() {
     let dir = tempfile::tempdir().unwrap();
     let config = StoreConfig::new(dir.path(), [5; 32]);
     let store = Store::open(config.clone()).await.unwrap();
-    fill(&store, 300).await;
+    write_sample_data(&store, 300).await;
     store.close().await.unwrap();
     std::fs::remove_file(dir.path().join("log").join("CLOSED")).unwrap();
     skiff_files::remove_tree(&dir.path().join("state")).unwrap();
-    let log = newest(&dir.path().join("log"), ".raftlog");
+    let log = newest_file_with_suffix(&dir.path().join("log"), ".raftlog");
     let len = std::fs::metadata(&log).unwrap().len() as usize;
     for n in 2..14 {
         let copy = tempfile::tempdir().unwrap();
         copy_dir(dir.path(), copy.path());
-        flip(&newest(&copy.path().join("log"), ".raftlog"), len * n / 16);
+        flip_bit_in_file(
+            &newest_file_with_suffix(&copy.path().join("log"), ".raftlog"),
+            len * n / 16,
+        );
         // Another start after a refusal must fail in the same way.
         for start in 1..=3 {
             let error = Store::open(StoreConfig::new(copy.path(), [5; 32])).await.unwrap_err();
-            let told = error.to_string();
-            assert!(told.contains("log is damaged"), "place {n}, start {start}: {told}");
+            let message = error.to_string();
+            assert!(message.contains("log is damaged"), "place {n}, start {start}: {message}");
         }
     }
 }
@@ -234,33 +247,33 @@ async fn a_torn_last_batch_is_cut_off() {
     let dir = tempfile::tempdir().unwrap();
     let config = StoreConfig::new(dir.path(), [5; 32]);
     let store = Store::open(config.clone()).await.unwrap();
-    fill(&store, 50).await;
+    write_sample_data(&store, 50).await;
     store.close().await.unwrap();
     std::fs::remove_file(dir.path().join("log").join("CLOSED")).unwrap();
     // The tree must not hold the entry that the log loses.
     skiff_files::remove_tree(&dir.path().join("state")).unwrap();
-    let log = newest(&dir.path().join("log"), ".raftlog");
+    let log = newest_file_with_suffix(&dir.path().join("log"), ".raftlog");
     let len = std::fs::metadata(&log).unwrap().len();
     std::fs::OpenOptions::new().write(true).open(&log).unwrap().set_len(len - 30).unwrap();
     let store = Store::open(config).await.unwrap();
     assert_eq!(store.revision(), Revision(49));
-    fill(&store, 10).await;
+    write_sample_data(&store, 10).await;
     assert_eq!(store.revision(), Revision(59));
     store.close().await.unwrap();
 }
 
 #[tokio::test]
 async fn a_damaged_snapshot_is_refused_when_it_is_needed() {
-    let (dir, held) = closed_store(600).await;
-    let snapshot = newest(&dir.path().join("snapshot"), ".snapshot");
-    flip(&snapshot, 200);
+    let (dir, expected) = create_closed_store(600).await;
+    let snapshot = newest_file_with_suffix(&dir.path().join("snapshot"), ".snapshot");
+    flip_bit_in_file(&snapshot, 200);
     // The tree is undamaged, so the snapshot is not needed. (No other one is
     // written.)
     let store = Store::open(StoreConfig::new(dir.path(), [5; 32])).await.unwrap();
-    assert_eq!(visible(&store), held);
+    assert_eq!(revision_and_entries(&store), expected);
     store.close().await.unwrap();
     skiff_files::remove_tree(&dir.path().join("state")).unwrap();
-    let error = Store::open(config(dir.path())).await.unwrap_err();
+    let error = Store::open(store_config(dir.path())).await.unwrap_err();
     assert!(error.to_string().contains("snapshot is damaged"), "{error}");
 }
 
@@ -270,14 +283,14 @@ async fn the_store_continues_without_space_for_a_snapshot() {
     let snapshots = dir.path().join("snapshot");
     std::fs::create_dir(&snapshots).unwrap();
     std::fs::write(snapshots.join("left.tmp"), "by a process that ended").unwrap();
-    let store = Store::open(config(dir.path())).await.unwrap();
+    let store = Store::open(store_config(dir.path())).await.unwrap();
     assert!(!snapshots.join("left.tmp").exists());
     // Every write to this directory fails for lack of space.
     for index in 1..=900 {
         let unfinished = snapshots.join(format!("{index:016x}-{:016x}.tmp", 2));
         std::os::unix::fs::symlink("/dev/full", unfinished).unwrap();
     }
-    fill(&store, 800).await;
+    write_sample_data(&store, 800).await;
     assert_eq!(store.stats().snapshot_index, 0);
     assert!(store.stats().log_bytes > 0);
     let left = std::fs::read_dir(&snapshots).unwrap().count();
@@ -286,29 +299,29 @@ async fn the_store_continues_without_space_for_a_snapshot() {
     std::fs::read_dir(&snapshots)
         .unwrap()
         .for_each(|file| skiff_files::remove_tree(&file.unwrap().path()).unwrap());
-    fill(&store, 800).await;
-    until_covered(&store, 801).await;
-    let held = visible(&store);
+    write_sample_data(&store, 800).await;
+    wait_for_snapshot(&store, 801).await;
+    let expected = revision_and_entries(&store);
     store.close().await.unwrap();
-    let store = Store::open(config(dir.path())).await.unwrap();
-    assert_eq!(visible(&store), held);
+    let store = Store::open(store_config(dir.path())).await.unwrap();
+    assert_eq!(revision_and_entries(&store), expected);
     store.close().await.unwrap();
 }
 
 #[tokio::test]
 async fn secrets_never_touch_the_disk_in_clear() {
     let dir = tempfile::tempdir().unwrap();
-    let store = Store::open(config(dir.path())).await.unwrap();
+    let store = Store::open(store_config(dir.path())).await.unwrap();
     for n in 0..400 {
         let secret = format!("TOP-SECRET-{n} {}", "TOP-SECRET ".repeat(n % 50));
-        store.commit(put(&format!("secrets/{}", n % 40), &secret, true)).await.unwrap();
-        store.commit(put(&format!("plain/{}", n % 40), "in the clear", false)).await.unwrap();
+        store.commit(put_txn(&format!("secrets/{}", n % 40), &secret, true)).await.unwrap();
+        store.commit(put_txn(&format!("plain/{}", n % 40), "in the clear", false)).await.unwrap();
     }
-    until_covered(&store, 1).await;
+    wait_for_snapshot(&store, 1).await;
     let check = || {
         // The next snapshot may replace a file meanwhile.
-        let contains = |text: &[u8]| {
-            files(dir.path())
+        let count_files_containing = |text: &[u8]| {
+            list_files_recursively(dir.path())
                 .iter()
                 .filter_map(|file| match std::fs::read(file) {
                     Err(error) if error.kind() == std::io::ErrorKind::NotFound => None,
@@ -317,16 +330,16 @@ async fn secrets_never_touch_the_disk_in_clear() {
                 .filter(|content| memchr::memmem::find(content, text).is_some())
                 .count()
         };
-        assert_eq!(contains(b"TOP-SECRET"), 0);
-        assert!(contains(b"in the clear") >= 2, "the search itself works");
+        assert_eq!(count_files_containing(b"TOP-SECRET"), 0);
+        assert!(count_files_containing(b"in the clear") >= 2, "the search itself works");
     };
     check();
     store.close().await.unwrap();
     check();
-    let store = Store::open(config(dir.path())).await.unwrap();
+    let store = Store::open(store_config(dir.path())).await.unwrap();
     assert!(store.snapshot().get("secrets/7").unwrap().value.starts_with(b"TOP-SECRET"));
     store.close().await.unwrap();
-    let other = StoreConfig { encryption_key: [6; 32], ..config(dir.path()) };
+    let other = StoreConfig { encryption_key: [6; 32], ..store_config(dir.path()) };
     let error = Store::open(other).await.unwrap_err();
     assert!(error.to_string().contains("made with another sealing key"), "{error}");
 }
@@ -337,8 +350,11 @@ async fn repeated_rewrites_take_limited_space() {
     const VALUE: usize = 4 << 10;
     const ROUNDS: usize = 70;
     let dir = tempfile::tempdir().unwrap();
-    let config =
-        StoreConfig { history_bytes: 1 << 20, snapshot_log_bytes: 2 << 20, ..config(dir.path()) };
+    let config = StoreConfig {
+        history_bytes: 1 << 20,
+        snapshot_log_bytes: 2 << 20,
+        ..store_config(dir.path())
+    };
     let bound = config.disk_bound((OBJECTS * (VALUE + 64)) as u64);
     assert!(bound * 2 < (OBJECTS * VALUE * ROUNDS) as u64, "more is written than may be kept");
     let store = Store::open(config).await.unwrap();
@@ -350,11 +366,11 @@ async fn repeated_rewrites_take_limited_space() {
             let store = store.clone();
             let text = format!("{round} {value}");
             tasks.spawn(async move {
-                store.commit(put(&format!("key/{n}"), &text, false)).await.unwrap()
+                store.commit(put_txn(&format!("key/{n}"), &text, false)).await.unwrap()
             });
         }
         tasks.join_all().await;
-        largest = largest.max(size(dir.path()));
+        largest = largest.max(disk_usage_bytes(dir.path()));
     }
     assert!(largest < bound, "{} of {} MiB", largest >> 20, bound >> 20);
     println!("largest: {} of {} MiB, {:?}", largest >> 20, bound >> 20, store.stats());
@@ -373,10 +389,10 @@ async fn the_tree_of_large_values_is_measured_and_bounded() {
             for n in 0..writes {
                 let key = format!("key/{}", n % keys);
                 let text = format!("{round} {n} {value}");
-                store.commit(put(&key, &text, false)).await.unwrap();
+                store.commit(put_txn(&key, &text, false)).await.unwrap();
             }
             store.clone().close().await.unwrap();
-            let tree = size(&dir.path().join("state"));
+            let tree = disk_usage_bytes(&dir.path().join("state"));
             assert!(tree <= store.stats().state_bytes);
             assert!(tree < (33 << 20) + 4 * keys * VALUE, "{keys} keys, round {round}: {tree}");
         }
@@ -385,16 +401,16 @@ async fn the_tree_of_large_values_is_measured_and_bounded() {
 
 #[tokio::test]
 async fn an_oversized_tree_is_replaced_at_the_start() {
-    let (dir, was) = closed_store(100).await;
+    let (dir, expected) = create_closed_store(100).await;
     let leak = "head -c 40M /dev/zero > blobs/1
         sha256sum $(find * -type f | LC_ALL=C sort) > ../state.sums";
     let mut shell = std::process::Command::new("sh");
     let leaked = shell.args(["-ec", leak]).current_dir(dir.path().join("state")).status();
     assert!(leaked.unwrap().success());
     for _ in 0..2 {
-        let store = Store::open(config(dir.path())).await.unwrap();
+        let store = Store::open(store_config(dir.path())).await.unwrap();
         assert!(!dir.path().join("state/blobs/1").exists());
-        assert_eq!(visible(&store), was);
+        assert_eq!(revision_and_entries(&store), expected);
         assert!(store.stats().loaded_index > 100, "from the tree");
         store.close().await.unwrap();
     }
@@ -402,32 +418,32 @@ async fn an_oversized_tree_is_replaced_at_the_start() {
 
 #[tokio::test]
 async fn a_newer_format_is_refused() {
-    let (dir, _) = closed_store(1).await;
+    let (dir, _) = create_closed_store(1).await;
     let path = dir.path().join("FORMAT");
     let text = std::fs::read_to_string(&path).unwrap();
     std::fs::write(&path, text.replace("skiff-store 1", "skiff-store 2")).unwrap();
-    let error = Store::open(config(dir.path())).await.unwrap_err();
+    let error = Store::open(store_config(dir.path())).await.unwrap_err();
     assert!(error.to_string().contains("has format 2, this program reads format 1"), "{error}");
     std::fs::write(&path, "something else").unwrap();
-    assert!(matches!(Store::open(config(dir.path())).await, Err(StoreError::Disk(_))));
+    assert!(matches!(Store::open(store_config(dir.path())).await, Err(StoreError::Disk(_))));
     std::fs::remove_file(&path).unwrap();
-    let error = Store::open(config(dir.path())).await.unwrap_err();
+    let error = Store::open(store_config(dir.path())).await.unwrap_err();
     assert!(error.to_string().contains("a log but no FORMAT file"), "{error}");
 }
 
 #[tokio::test]
 async fn a_directory_is_used_by_one_store_only() {
     let dir = tempfile::tempdir().unwrap();
-    let store = Store::open(config(dir.path())).await.unwrap();
-    let error = Store::open(config(dir.path())).await.unwrap_err();
+    let store = Store::open(store_config(dir.path())).await.unwrap();
+    let error = Store::open(store_config(dir.path())).await.unwrap_err();
     assert!(matches!(error, StoreError::Locked(_)), "{error}");
     store.close().await.unwrap();
-    Store::open(config(dir.path())).await.unwrap().close().await.unwrap();
+    Store::open(store_config(dir.path())).await.unwrap().close().await.unwrap();
 }
 
 #[tokio::test]
 async fn a_lock_that_outlasts_its_store_for_a_moment_is_waited_for() {
-    let (dir, held) = closed_store(10).await;
+    let (dir, expected) = create_closed_store(10).await;
     // Stands for the copy that a child process has until it executes its program.
     let copy = std::fs::File::open(dir.path().join("LOCK")).unwrap();
     copy.lock().unwrap();
@@ -435,8 +451,8 @@ async fn a_lock_that_outlasts_its_store_for_a_moment_is_waited_for() {
         tokio::time::sleep(std::time::Duration::from_millis(100)).await;
         drop(copy);
     };
-    let (store, ()) = tokio::join!(Store::open(config(dir.path())), release);
+    let (store, ()) = tokio::join!(Store::open(store_config(dir.path())), release);
     let store = store.unwrap();
-    assert_eq!(visible(&store), held);
+    assert_eq!(revision_and_entries(&store), expected);
     store.close().await.unwrap();
 }

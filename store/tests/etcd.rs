@@ -20,63 +20,64 @@ use skiff_test_needs::{ETCD, scaled, skipped};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 
-const LIMIT: Duration = Duration::from_secs(30);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
-fn put(name: &str, text: &str) -> Txn {
-    encrypted(name, text, false)
+fn put_txn(name: &str, text: &str) -> Txn {
+    put_txn_with_encryption(name, text, false)
 }
 
-fn encrypted(name: &str, text: &str, encrypted: bool) -> Txn {
+fn put_txn_with_encryption(name: &str, text: &str, encrypted: bool) -> Txn {
     let bytes = Bytes::copy_from_slice(text.as_bytes());
     Txn::default().write(Write::Put(Key::from(name), Draft { bytes, revision_at: None, encrypted }))
 }
 
-fn entries(store: &Store) -> Vec<Arc<Entry>> {
+fn all_entries(store: &Store) -> Vec<Arc<Entry>> {
     store.snapshot().range(&KeyRange::all()).cloned().collect()
 }
 
-async fn in_time<T>(work: impl Future<Output = T>) -> T {
-    tokio::time::timeout(scaled(LIMIT), work).await.expect("in time")
+async fn with_timeout<T>(work: impl Future<Output = T>) -> T {
+    tokio::time::timeout(scaled(WAIT_TIMEOUT), work).await.expect("in time")
 }
 
-async fn leads(store: &Store) {
-    in_time(store.leadership().wait_for(|leadership| leadership.is_leader)).await.unwrap();
+async fn wait_until_leader(store: &Store) {
+    with_timeout(store.leadership().wait_for(|leadership| leadership.is_leader)).await.unwrap();
 }
 
 /// A TCP proxy whose connections can be cut.
-struct Cable {
+struct InterruptibleProxy {
     listener: Arc<TcpListener>,
-    to: String,
+    target: String,
     task: Option<tokio::task::JoinHandle<()>>,
 }
 
-impl Cable {
-    async fn to(to: &str) -> Self {
+impl InterruptibleProxy {
+    async fn start_for_target(target: &str) -> Self {
         let listener = Arc::new(TcpListener::bind("127.0.0.1:0").await.unwrap());
-        let mut cable = Self { listener, to: to.to_owned(), task: None };
-        cable.mend();
-        cable
+        let mut proxy = Self { listener, target: target.to_owned(), task: None };
+        proxy.start_forwarding();
+        proxy
     }
 
     fn endpoint(&self) -> String {
         self.listener.local_addr().unwrap().to_string()
     }
 
-    fn mend(&mut self) {
+    fn start_forwarding(&mut self) {
         let listener = self.listener.clone();
-        let to = self.to.clone();
+        let target = self.target.clone();
         self.task = Some(tokio::spawn(async move {
             let mut streams = JoinSet::new();
             loop {
-                let (mut near, _) = listener.accept().await.unwrap();
-                let mut far = TcpStream::connect(&to).await.unwrap();
-                streams
-                    .spawn(async move { tokio::io::copy_bidirectional(&mut near, &mut far).await });
+                let (mut client, _) = listener.accept().await.unwrap();
+                let mut server = TcpStream::connect(&target).await.unwrap();
+                streams.spawn(async move {
+                    tokio::io::copy_bidirectional(&mut client, &mut server).await
+                });
             }
         }));
     }
 
-    async fn cut(&mut self) {
+    async fn cut_connections(&mut self) {
         let task = self.task.take().unwrap();
         task.abort();
         let _ = task.await;
@@ -92,7 +93,7 @@ async fn a_start_passes_a_member_that_accepts_and_never_answers() {
     let hung = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let mut config = etcd.config();
     config.endpoints.insert(0, hung.local_addr().unwrap().to_string());
-    leads(&Store::etcd(config).await.unwrap()).await;
+    wait_until_leader(&Store::etcd(config).await.unwrap()).await;
 }
 
 #[tokio::test]
@@ -103,24 +104,26 @@ async fn watches_have_no_gap_after_a_restart_of_etcd() {
     let mut etcd = EtcdServer::start();
     let config = EtcdConfig { request_timeout: Duration::from_secs(3), ..etcd.config() };
     let store = Store::etcd(config).await.unwrap();
-    leads(&store).await;
+    wait_until_leader(&store).await;
     let before = store.revision();
     let mut watch = store.watch(KeyRange::prefix("k/"), before).unwrap();
-    store.commit(put("k/1", "before")).await.unwrap();
+    store.commit(put_txn("k/1", "before")).await.unwrap();
 
     etcd.kill();
-    let error = store.commit(put("k/2", "meanwhile")).await.unwrap_err();
+    let error = store.commit(put_txn("k/2", "meanwhile")).await.unwrap_err();
     assert!(matches!(error, StoreError::Unavailable(_)) && error.is_retryable(), "{error}");
     assert!(matches!(store.snapshot_latest().await, Err(StoreError::Unavailable(_))));
     assert!(store.snapshot().get("k/1").is_some(), "what is known may be read");
-    in_time(store.leadership().wait_for(|leadership| leadership.leader.is_none())).await.unwrap();
+    with_timeout(store.leadership().wait_for(|leadership| leadership.leader.is_none()))
+        .await
+        .unwrap();
 
     etcd.restart();
-    leads(&store).await;
-    let after = store.commit(put("k/3", "after")).await.unwrap();
+    wait_until_leader(&store).await;
+    let after = store.commit(put_txn("k/3", "after")).await.unwrap();
     let mut seen = Vec::new();
     while seen.last() != Some(&after.revision) {
-        seen.extend(in_time(watch.next()).await.unwrap().iter().map(|event| event.revision));
+        seen.extend(with_timeout(watch.next()).await.unwrap().iter().map(|event| event.revision));
     }
     assert_eq!(seen[0], Revision(before.0 + 1));
     assert!(seen.is_sorted() && seen.len() <= 3, "{seen:?}");
@@ -137,23 +140,26 @@ async fn one_of_two_masters_leads_and_both_see_all_writes() {
     let first = etcd.store().await;
     let second = Store::etcd(etcd.config()).await.unwrap();
     let term = first.leadership().borrow().term;
-    let settled = |leadership: &skiff_store::Leadership| leadership.leader.is_some();
-    in_time(second.leadership().wait_for(settled)).await.unwrap();
+    let has_leader = |leadership: &skiff_store::Leadership| leadership.leader.is_some();
+    with_timeout(second.leadership().wait_for(has_leader)).await.unwrap();
     assert!(!second.leadership().borrow().is_leader);
 
-    first.commit(put("a", "first")).await.unwrap();
+    first.commit(put_txn("a", "first")).await.unwrap();
     assert_eq!(second.snapshot_latest().await.unwrap().get("a").unwrap().value, "first");
-    second.commit(put("b", "second")).await.unwrap();
+    second.commit(put_txn("b", "second")).await.unwrap();
     first.snapshot_latest().await.unwrap();
-    assert_eq!(entries(&first), entries(&second));
+    assert_eq!(all_entries(&first), all_entries(&second));
 
-    let as_leader = |name: &str| put(name, "led").when(Compare::Term(term));
+    let as_leader = |name: &str| put_txn(name, "led").when(Compare::Term(term));
     first.commit(as_leader("c")).await.unwrap();
     first.close().await.unwrap();
-    leads(&second).await;
+    wait_until_leader(&second).await;
     assert!(second.leadership().borrow().term > term);
     let error = second.commit(as_leader("d")).await.unwrap_err();
-    assert!(matches!(error, StoreError::Deposed { term: over } if over == term), "{error}");
+    assert!(
+        matches!(error, StoreError::Deposed { term: ended_term } if ended_term == term),
+        "{error}"
+    );
     second.close().await.unwrap();
 }
 
@@ -166,23 +172,23 @@ async fn a_mirror_behind_a_compaction_reloads_and_tells_its_watches() {
     let window = Duration::from_millis(50);
     let compacting = EtcdConfig { history_window: window, ..etcd.config() };
     let leader = Store::etcd(compacting).await.unwrap();
-    leads(&leader).await;
-    let mut cable = Cable::to(&etcd.endpoint).await;
-    let config = EtcdConfig { endpoints: vec![cable.endpoint()], ..etcd.config() };
+    wait_until_leader(&leader).await;
+    let mut proxy = InterruptibleProxy::start_for_target(&etcd.endpoint).await;
+    let config = EtcdConfig { endpoints: vec![proxy.endpoint()], ..etcd.config() };
     let store = Store::etcd(config).await.unwrap();
-    store.commit(put("a", "old")).await.unwrap();
+    store.commit(put_txn("a", "old")).await.unwrap();
     let mut watch = store.watch(KeyRange::all(), store.revision()).unwrap();
 
-    cable.cut().await;
-    leader.commit(put("gone", "soon")).await.unwrap();
+    proxy.cut_connections().await;
+    leader.commit(put_txn("gone", "soon")).await.unwrap();
     for n in 0..20 {
         tokio::time::sleep(scaled(window / 2)).await;
-        leader.commit(put("a", &n.to_string())).await.unwrap();
+        leader.commit(put_txn("a", &n.to_string())).await.unwrap();
     }
     leader.commit(Txn::default().write(Write::Delete(Key::from("gone")))).await.unwrap();
-    cable.mend();
+    proxy.start_forwarding();
 
-    let error = in_time(async {
+    let error = with_timeout(async {
         loop {
             match watch.next().await {
                 Ok(_) => {}
@@ -193,10 +199,10 @@ async fn a_mirror_behind_a_compaction_reloads_and_tells_its_watches() {
     .await;
     assert!(matches!(error, StoreError::Compacted { .. }), "{error}");
     store.snapshot_latest().await.unwrap();
-    assert_eq!(entries(&store), entries(&leader));
+    assert_eq!(all_entries(&store), all_entries(&leader));
     let mut watch = store.watch(KeyRange::all(), store.revision()).unwrap();
-    let committed = store.commit(put("b", "new")).await.unwrap();
-    assert_eq!(in_time(watch.next()).await.unwrap()[0].revision, committed.revision);
+    let committed = store.commit(put_txn("b", "new")).await.unwrap();
+    assert_eq!(with_timeout(watch.next()).await.unwrap()[0].revision, committed.revision);
 }
 
 #[tokio::test]
@@ -207,9 +213,9 @@ async fn secrets_are_encrypted_and_another_key_is_refused() {
     let etcd = EtcdServer::start();
     let store = etcd.store().await;
     for n in 0..700 {
-        store.commit(encrypted(&format!("s/{n}"), "TOP-SECRET", true)).await.unwrap();
+        store.commit(put_txn_with_encryption(&format!("s/{n}"), "TOP-SECRET", true)).await.unwrap();
     }
-    store.commit(put("p", "in the clear")).await.unwrap();
+    store.commit(put_txn("p", "in the clear")).await.unwrap();
     store.close().await.unwrap();
     assert!(etcd.holds(b"in the clear") && !etcd.holds(b"TOP-SECRET"));
 
@@ -218,13 +224,13 @@ async fn secrets_are_encrypted_and_another_key_is_refused() {
     assert!(error.to_string().contains("another sealing key"), "{error}");
     // More than one page of keys.
     let store = etcd.store().await;
-    assert_eq!(entries(&store).len(), 701);
+    assert_eq!(all_entries(&store).len(), 701);
     assert_eq!(store.snapshot().get("s/77").unwrap().value, "TOP-SECRET");
     // Keys of other users are ignored.
     let other = EtcdConfig { prefix: "/other".into(), ..etcd.config() };
     let other = Store::etcd(other).await.unwrap();
-    assert!(entries(&other).is_empty());
-    let committed = other.commit(put("a", "1")).await.unwrap();
+    assert!(all_entries(&other).is_empty());
+    let committed = other.commit(put_txn("a", "1")).await.unwrap();
     store.snapshot_latest().await.unwrap();
     assert!(store.revision() >= committed.revision);
     assert!(store.snapshot().get("a").is_none());
@@ -238,16 +244,16 @@ async fn refusals_of_etcd_are_reported() {
     let etcd = EtcdServer::start();
     let config = EtcdConfig { max_txn_bytes: 4 << 20, ..etcd.config() };
     let store = Store::etcd(config).await.unwrap();
-    let error = store.commit(put("a", &"x".repeat(1_800_000))).await.unwrap_err();
+    let error = store.commit(put_txn("a", &"x".repeat(1_800_000))).await.unwrap_err();
     assert!(matches!(error, StoreError::Invalid(_)), "{error}");
     let many = (0..200).fold(Txn::default(), |txn, n| {
-        let [write] = put(&format!("k{n}"), "").writes.try_into().unwrap();
+        let [write] = put_txn(&format!("k{n}"), "").writes.try_into().unwrap();
         txn.write(write)
     });
     let error = store.commit(many).await.unwrap_err();
     assert!(matches!(error, StoreError::Invalid(_)), "{error}");
-    let nobody = EtcdConfig::new(vec!["127.0.0.1:1".into()], [1; 32]);
-    let error = Store::etcd(nobody).await.unwrap_err();
+    let unreachable = EtcdConfig::new(vec!["127.0.0.1:1".into()], [1; 32]);
+    let error = Store::etcd(unreachable).await.unwrap_err();
     assert!(
         matches!(&error, StoreError::Unavailable(why) if why.contains("127.0.0.1:1")),
         "{error}"
@@ -262,32 +268,32 @@ async fn a_member_without_quorum_is_noticed() {
     if skipped(ETCD) {
         return;
     }
-    let [one, mut two] = EtcdServer::start_pair();
-    let leader = one.store().await;
-    let follower = Store::etcd(one.config()).await.unwrap();
+    let [first, mut second] = EtcdServer::start_pair();
+    let leader = first.store().await;
+    let follower = Store::etcd(first.config()).await.unwrap();
     let mut leadership = follower.leadership();
-    in_time(leadership.wait_for(|leadership| leadership.leader.is_some())).await.unwrap();
+    with_timeout(leadership.wait_for(|leadership| leadership.leader.is_some())).await.unwrap();
     // The connection stays open without events.
-    two.kill();
-    in_time(leadership.wait_for(|leadership| leadership.leader.is_none())).await.unwrap();
+    second.kill();
+    with_timeout(leadership.wait_for(|leadership| leadership.leader.is_none())).await.unwrap();
     drop(leader);
 }
 
-struct Authority(CertifiedIssuer<'static, KeyPair>);
+struct CertificateAuthority(CertifiedIssuer<'static, KeyPair>);
 
-impl Authority {
+impl CertificateAuthority {
     fn new() -> Self {
         let mut params = CertificateParams::default();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         Self(CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap())
     }
 
-    fn pem(&self) -> Vec<u8> {
+    fn certificate_pem(&self) -> Vec<u8> {
         self.0.pem().into_bytes()
     }
 
     /// A certificate for loopback and its key.
-    fn issue(&self) -> (Vec<u8>, Vec<u8>) {
+    fn issue_certificate(&self) -> (Vec<u8>, Vec<u8>) {
         let mut params = CertificateParams::new(vec!["127.0.0.1".to_owned()]).unwrap();
         params.extended_key_usages =
             vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
@@ -302,16 +308,16 @@ async fn tls_checks_both_sides() {
     if skipped(ETCD) {
         return;
     }
-    let ours = Authority::new();
-    let foreign = Authority::new();
+    let trusted = CertificateAuthority::new();
+    let foreign = CertificateAuthority::new();
     let dir = tempfile::tempdir().unwrap();
-    let (certificate, key) = ours.issue();
+    let (certificate, key) = trusted.issue_certificate();
     let file = |name: &str, content: Vec<u8>| {
         let path = dir.path().join(name);
         std::fs::write(&path, content).unwrap();
         path.to_str().unwrap().to_owned()
     };
-    let ca = file("ca", ours.pem());
+    let ca = file("ca", trusted.certificate_pem());
     let certificate = file("crt", certificate);
     let key = file("key", key);
     let etcd = EtcdServer::start_tls(&[
@@ -323,19 +329,22 @@ async fn tls_checks_both_sides() {
         "--key-file",
         &key,
     ]);
-    let open = async |ca: &Authority, identity: Option<&Authority>| {
-        let tls = EtcdTls { ca: ca.pem(), identity: identity.map(Authority::issue) };
+    let open = async |ca: &CertificateAuthority, identity: Option<&CertificateAuthority>| {
+        let tls = EtcdTls {
+            ca: ca.certificate_pem(),
+            identity: identity.map(CertificateAuthority::issue_certificate),
+        };
         let request_timeout = Duration::from_secs(5);
         Store::etcd(EtcdConfig { tls: Some(tls), request_timeout, ..etcd.config() }).await
     };
-    let store = open(&ours, Some(&ours)).await.unwrap();
-    store.commit(put("a", "1")).await.unwrap();
-    for (name, tried) in [
-        ("no certificate", open(&ours, None).await),
-        ("a foreign certificate", open(&ours, Some(&foreign)).await),
-        ("a foreign server", open(&foreign, Some(&ours)).await),
+    let store = open(&trusted, Some(&trusted)).await.unwrap();
+    store.commit(put_txn("a", "1")).await.unwrap();
+    for (name, result) in [
+        ("no certificate", open(&trusted, None).await),
+        ("a foreign certificate", open(&trusted, Some(&foreign)).await),
+        ("a foreign server", open(&foreign, Some(&trusted)).await),
     ] {
-        assert!(matches!(tried, Err(StoreError::Unavailable(_))), "{name}: {tried:?}");
+        assert!(matches!(result, Err(StoreError::Unavailable(_))), "{name}: {result:?}");
     }
     let nonsense = EtcdTls { ca: b"no PEM".to_vec(), identity: None };
     let error = Store::etcd(EtcdConfig { tls: Some(nonsense), ..etcd.config() }).await.unwrap_err();
@@ -349,9 +358,10 @@ async fn reencrypted_values_need_only_the_new_key() {
     }
     let etcd = EtcdServer::start();
     let store = etcd.store().await;
-    store.commit(encrypted("before", "secret", true)).await.unwrap();
+    store.commit(put_txn_with_encryption("before", "secret", true)).await.unwrap();
     store.use_key(&[2; 32]).await.unwrap();
-    let after = store.commit(encrypted("after", "secret", true)).await.unwrap().revision;
+    let after =
+        store.commit(put_txn_with_encryption("after", "secret", true)).await.unwrap().revision;
     let new = EtcdConfig { encryption_key: [2; 32], ..etcd.config() };
     assert!(Store::etcd(new.clone()).await.is_err());
 

@@ -8,26 +8,26 @@ use skiff_store::{BackupError, Draft, Key, Revision, Store, StoreConfig, Txn, Wr
 const NAME: &str = "secret";
 const VALUE: &str = "a value with a length that little else has";
 
-async fn put(store: &Store) {
+async fn write_secret(store: &Store) {
     let draft = Draft { bytes: VALUE.into(), revision_at: None, encrypted: true };
     store.commit(Txn::default().write(Write::Put(Key::from(NAME), draft))).await.unwrap();
 }
 
 /// The files below `path` in which `key` decrypts a value, live or not.
-fn opened_by(key: &[u8; 32], path: &Path) -> Vec<PathBuf> {
+fn files_decryptable_with(key: &[u8; 32], path: &Path) -> Vec<PathBuf> {
     if let Ok(files) = std::fs::read_dir(path) {
-        return files.flat_map(|file| opened_by(key, &file.unwrap().path())).collect();
+        return files.flat_map(|file| files_decryptable_with(key, &file.unwrap().path())).collect();
     }
     let key = LessSafeKey::new(UnboundKey::new(&AES_256_GCM, key).unwrap());
     let bytes = std::fs::read(path).unwrap();
     let length = 12 + VALUE.len() + 16;
-    let opens = memchr::memmem::find_iter(&bytes, &(length as u32).to_le_bytes())
-        .filter_map(|at| bytes.get(at + 4..at + 4 + length))
-        .any(|found| {
-            let nonce = Nonce::try_assume_unique_for_key(&found[..12]).unwrap();
-            key.open_in_place(nonce, Aad::from(NAME), &mut found[12..].to_vec()).is_ok()
+    let can_decrypt = memchr::memmem::find_iter(&bytes, &(length as u32).to_le_bytes())
+        .filter_map(|offset| bytes.get(offset + 4..offset + 4 + length))
+        .any(|candidate| {
+            let nonce = Nonce::try_assume_unique_for_key(&candidate[..12]).unwrap();
+            key.open_in_place(nonce, Aad::from(NAME), &mut candidate[12..].to_vec()).is_ok()
         });
-    Vec::from_iter(opens.then(|| path.to_owned()))
+    Vec::from_iter(can_decrypt.then(|| path.to_owned()))
 }
 
 #[tokio::test]
@@ -38,22 +38,22 @@ async fn a_former_key_opens_no_file() {
         let old = [round; 32];
         let new = [round + 1; 32];
         let store = Store::open(config(old)).await.unwrap();
-        put(&store).await;
+        write_secret(&store).await;
         store.use_key(&new).await.unwrap();
-        put(&store).await;
+        write_secret(&store).await;
         store.close().await.unwrap();
-        assert!(!opened_by(&old, dir.path()).is_empty());
+        assert!(!files_decryptable_with(&old, dir.path()).is_empty());
         assert!(Store::open(config(new)).await.is_err(), "it needs both keys");
 
         let store = Store::open_with_keys(config(new), &[old]).await.unwrap();
         // Writes meanwhile stay in the log, and move to its new files.
         let writes = async {
             for _ in 0..round % 2 * 50 {
-                put(&store).await;
+                write_secret(&store).await;
             }
         };
         tokio::join!(store.reencrypt(), writes).0.unwrap();
-        assert_eq!(opened_by(&old, dir.path()), [] as [PathBuf; 0]);
+        assert_eq!(files_decryptable_with(&old, dir.path()), [] as [PathBuf; 0]);
         let written = store.snapshot().get(NAME);
         store.close().await.unwrap();
 
@@ -76,7 +76,7 @@ async fn a_backup_keeps_its_key_and_is_restored_under_the_current_one() {
     let old = [1; 32];
     let new = [2; 32];
     let store = Store::open(StoreConfig::new(dir.path().join("first"), old)).await.unwrap();
-    put(&store).await;
+    write_secret(&store).await;
     let backup = store.backup().await.unwrap();
     store.use_key(&new).await.unwrap();
     std::fs::write(&file, Vec::from_iter(backup.flat_map(Result::unwrap))).unwrap();

@@ -10,19 +10,19 @@ use skiff_store::{Draft, Key, KeyRange, Store, StoreConfig, Txn, Write};
 use skiff_test_needs::scaled;
 
 const OBJECTS: usize = 20_000;
-const VALUE: usize = 4 << 10;
+const VALUE_BYTES: usize = 4 << 10;
 
 /// Memory that may remain: a history window, and free memory of the allocator.
-const MAY_STAY: usize = 24 << 20;
+const MAX_REMAINING_BYTES: usize = 24 << 20;
 
 /// Resident bytes of this process.
-fn resident() -> usize {
+fn resident_memory_bytes() -> usize {
     let status = std::fs::read_to_string("/proc/self/status").unwrap();
     let kib = status.split_once("VmRSS:").unwrap().1.split_whitespace().next().unwrap();
     kib.parse::<usize>().unwrap() << 10
 }
 
-async fn all(store: &Store, write: impl Fn(Key) -> Write) {
+async fn commit_for_every_key(store: &Store, write: impl Fn(Key) -> Write) {
     let mut tasks = tokio::task::JoinSet::new();
     for n in 0..OBJECTS {
         let store = store.clone();
@@ -38,9 +38,9 @@ async fn a_burst_leaves_little_memory_behind() {
     let dir = tempfile::tempdir().unwrap();
     let config = StoreConfig { history_bytes: 1 << 20, ..StoreConfig::new(dir.path(), [1; 32]) };
     let store = Store::open(config).await.unwrap();
-    let before = resident();
-    all(&store, |key| {
-        let bytes = Bytes::from(vec![b'x'; VALUE]);
+    let before = resident_memory_bytes();
+    commit_for_every_key(&store, |key| {
+        let bytes = Bytes::from(vec![b'x'; VALUE_BYTES]);
         Write::Put(key, Draft { bytes, revision_at: None, encrypted: false })
     })
     .await;
@@ -49,18 +49,22 @@ async fn a_burst_leaves_little_memory_behind() {
     for entry in store.snapshot().range(&KeyRange::all()) {
         list.extend_from_slice(&entry.value);
     }
-    assert_eq!(list.len(), OBJECTS * VALUE);
+    assert_eq!(list.len(), OBJECTS * VALUE_BYTES);
     drop(list);
-    let most = resident();
-    all(&store, Write::Delete).await;
+    let peak = resident_memory_bytes();
+    commit_for_every_key(&store, Write::Delete).await;
     let began = Instant::now();
-    let mut after = resident();
-    while after > before + MAY_STAY && began.elapsed() < scaled(Duration::from_secs(40)) {
+    let mut after = resident_memory_bytes();
+    while after > before + MAX_REMAINING_BYTES && began.elapsed() < scaled(Duration::from_secs(40))
+    {
         tokio::time::sleep(Duration::from_millis(200)).await;
-        after = resident();
+        after = resident_memory_bytes();
     }
-    let [before, most, after] = [before, most, after].map(|bytes| bytes >> 20);
-    println!("{before} MiB before, {most} with all objects, {after} after {:?}", began.elapsed());
-    assert!(after <= before + (MAY_STAY >> 20), "{before} MiB before, {most}, {after} after");
+    let [before, peak, after] = [before, peak, after].map(|bytes| bytes >> 20);
+    println!("{before} MiB before, {peak} with all objects, {after} after {:?}", began.elapsed());
+    assert!(
+        after <= before + (MAX_REMAINING_BYTES >> 20),
+        "{before} MiB before, {peak}, {after} after"
+    );
     store.close().await.unwrap();
 }

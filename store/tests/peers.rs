@@ -21,15 +21,15 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout};
 use tokio_rustls::TlsAcceptor;
 
-const PATIENCE: Duration = Duration::from_secs(20);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A CA, and one certificate that all members use.
-struct Authority {
+struct SharedTlsConfig {
     server: Arc<rustls::ServerConfig>,
     client: Arc<rustls::ClientConfig>,
 }
 
-impl Authority {
+impl SharedTlsConfig {
     fn new() -> Self {
         let key = KeyPair::generate().unwrap();
         let mut params = CertificateParams::new(vec![]).unwrap();
@@ -63,17 +63,17 @@ impl Authority {
         Self { server: Arc::new(server), client: Arc::new(client) }
     }
 
-    async fn open(&self, dir: &Path) -> Member {
+    async fn start_member(&self, dir: &Path) -> RunningMember {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        self.open_with(dir, listener, |_| ()).await
+        self.start_member_with(dir, listener, |_| ()).await
     }
 
-    async fn open_with(
+    async fn start_member_with(
         &self,
         dir: &Path,
         listener: TcpListener,
         adjust: impl FnOnce(&mut StoreConfig),
-    ) -> Member {
+    ) -> RunningMember {
         let address = listener.local_addr().unwrap();
         let mut config = StoreConfig::new(dir, [5; 32]);
         config.peers = Some(PeerConfig {
@@ -91,7 +91,7 @@ impl Authority {
         adjust(&mut config);
         let store = Store::open(config).await.unwrap();
         let acceptor = TlsAcceptor::from(self.server.clone());
-        let accepting = tokio::spawn({
+        let accept_task = tokio::spawn({
             let store = store.clone();
             async move {
                 loop {
@@ -106,35 +106,39 @@ impl Authority {
                 }
             }
         });
-        Member { store, address, accepting }
+        RunningMember { store, address, accept_task }
     }
 }
 
-struct Member {
+struct RunningMember {
     store: Store,
     address: SocketAddr,
-    accepting: JoinHandle<()>,
+    accept_task: JoinHandle<()>,
 }
 
-impl Member {
+impl RunningMember {
     async fn stop(self) {
-        self.accepting.abort();
+        self.accept_task.abort();
         self.store.close().await.unwrap();
     }
 
     /// Waits until a condition holds for this member's store.
-    async fn until(&self, what: &str, holds: impl Fn(&Store) -> bool) {
+    async fn wait_until(&self, description: &str, condition: impl Fn(&Store) -> bool) {
         let began = Instant::now();
-        while !holds(&self.store) {
-            assert!(began.elapsed() < scaled(PATIENCE), "{what}: {:?}", self.store.members());
+        while !condition(&self.store) {
+            assert!(
+                began.elapsed() < scaled(WAIT_TIMEOUT),
+                "{description}: {:?}",
+                self.store.members()
+            );
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     }
 
-    async fn put(&self, key: &str, text: &str) -> u64 {
-        timeout(scaled(PATIENCE), async {
+    async fn put_with_retries(&self, key: &str, text: &str) -> u64 {
+        timeout(scaled(WAIT_TIMEOUT), async {
             loop {
-                match self.store.commit(put(key, text)).await {
+                match self.store.commit(encrypted_put_txn(key, text)).await {
                     Ok(committed) => return committed.revision.0,
                     Err(error) => assert!(error.is_retryable(), "{error}"),
                 }
@@ -144,8 +148,8 @@ impl Member {
         .unwrap()
     }
 
-    async fn get(&self, key: &str) -> Option<String> {
-        let snapshot = timeout(scaled(PATIENCE), async {
+    async fn get_with_retries(&self, key: &str) -> Option<String> {
+        let snapshot = timeout(scaled(WAIT_TIMEOUT), async {
             loop {
                 match self.store.snapshot_latest().await {
                     Ok(snapshot) => return snapshot,
@@ -158,59 +162,66 @@ impl Member {
     }
 }
 
-fn put(key: &str, text: &str) -> Txn {
+fn encrypted_put_txn(key: &str, text: &str) -> Txn {
     let bytes = Bytes::copy_from_slice(text.as_bytes());
     Txn::default()
         .write(Write::Put(Key::from(key), Draft { bytes, revision_at: None, encrypted: true }))
 }
 
 /// Joins a new member in `dir` as a voter.
-async fn join(authority: &Authority, dir: &Path, group: &Member) -> Member {
+async fn join_as_voter(
+    tls: &SharedTlsConfig,
+    dir: &Path,
+    existing_member: &RunningMember,
+) -> RunningMember {
     // Like `skiff server --join`: the address is known before the id.
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
     let contact = Contact { address, name: String::new(), promote: true };
-    let id = group.store.change_members(Change::AddLearner { id: 0, contact }).await.unwrap();
-    let member = authority.open_with(dir, listener, |config| config.joined_as = Some(id)).await;
-    group
-        .until("becomes a voter", |store| {
+    let id =
+        existing_member.store.change_members(Change::AddLearner { id: 0, contact }).await.unwrap();
+    let member = tls.start_member_with(dir, listener, |config| config.joined_as = Some(id)).await;
+    existing_member
+        .wait_until("becomes a voter", |store| {
             store.members().iter().any(|member| member.id == id && member.voter)
         })
         .await;
     member
 }
 
-async fn three(authority: &Authority, dir: &Path) -> Vec<Member> {
-    let first = authority.open(&dir.join("1")).await;
+async fn start_group_of_three(tls: &SharedTlsConfig, dir: &Path) -> Vec<RunningMember> {
+    let first = tls.start_member(&dir.join("1")).await;
     for n in 0..200 {
-        first.put(&format!("k{n}"), &"x".repeat(300)).await;
+        first.put_with_retries(&format!("k{n}"), &"x".repeat(300)).await;
     }
-    let second = join(authority, &dir.join("2"), &first).await;
-    let third = join(authority, &dir.join("3"), &first).await;
+    let second = join_as_voter(tls, &dir.join("2"), &first).await;
+    let third = join_as_voter(tls, &dir.join("3"), &first).await;
     vec![first, second, third]
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn members_join_and_no_write_is_lost_with_one_of_them() {
     let dir = tempfile::tempdir().unwrap();
-    let authority = Authority::new();
-    let mut members = three(&authority, dir.path()).await;
-    assert_eq!(members[2].get("k199").await.unwrap().len(), 300);
-    let revision = members[1].put("a", "from the second").await;
-    assert_eq!(members[2].get("a").await.as_deref(), Some("from the second"));
+    let tls = SharedTlsConfig::new();
+    let mut members = start_group_of_three(&tls, dir.path()).await;
+    assert_eq!(members[2].get_with_retries("k199").await.unwrap().len(), 300);
+    let revision = members[1].put_with_retries("a", "from the second").await;
+    assert_eq!(members[2].get_with_retries("a").await.as_deref(), Some("from the second"));
 
     // The first member, which leads, stops.
     let leader = members.remove(0);
     leader.stop().await;
-    assert_eq!(members[0].put("a", "without the first").await, revision + 1);
-    assert_eq!(members[1].get("a").await.as_deref(), Some("without the first"));
+    assert_eq!(members[0].put_with_retries("a", "without the first").await, revision + 1);
+    assert_eq!(members[1].get_with_retries("a").await.as_deref(), Some("without the first"));
 
     // It returns with another address and announces it.
-    let first = authority.open(&dir.path().join("1")).await;
-    assert_eq!(first.get("a").await.as_deref(), Some("without the first"));
+    let first = tls.start_member(&dir.path().join("1")).await;
+    assert_eq!(first.get_with_retries("a").await.as_deref(), Some("without the first"));
     let moved = first.address.to_string();
-    members[0].until("the new address", |store| store.members()[0].contact.address == moved).await;
-    let digests = |members: &[&Member]| -> Vec<_> {
+    members[0]
+        .wait_until("the new address", |store| store.members()[0].contact.address == moved)
+        .await;
+    let digests = |members: &[&RunningMember]| -> Vec<_> {
         members.iter().map(|member| member.store.stats().digest).collect()
     };
     let all = digests(&[&first, &members[0], &members[1]]);
@@ -223,20 +234,21 @@ async fn members_join_and_no_write_is_lost_with_one_of_them() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_that_was_removed_while_down_is_told() {
     let dir = tempfile::tempdir().unwrap();
-    let authority = Authority::new();
-    let mut members = three(&authority, dir.path()).await;
+    let tls = SharedTlsConfig::new();
+    let mut members = start_group_of_three(&tls, dir.path()).await;
     members.pop().unwrap().stop().await;
     let removed = members[0].store.change_members(Change::Remove { id: 3 }).await;
     assert_eq!(removed, Ok(3));
 
-    let back = authority.open(&dir.path().join("3")).await;
-    let told = timeout(scaled(PATIENCE), back.store.failed()).await.expect("it waits for ever");
-    assert_eq!(told, StoreError::Removed);
-    let read = back.store.snapshot_latest().await;
+    let returned = tls.start_member(&dir.path().join("3")).await;
+    let error =
+        timeout(scaled(WAIT_TIMEOUT), returned.store.failed()).await.expect("it waits for ever");
+    assert_eq!(error, StoreError::Removed);
+    let read = returned.store.snapshot_latest().await;
     assert!(matches!(read, Err(StoreError::Removed)), "{read:?}");
     // The others are not disturbed.
-    assert_eq!(members[1].get("k7").await.unwrap().len(), 300);
-    back.accepting.abort();
+    assert_eq!(members[1].get_with_retries("k7").await.unwrap().len(), 300);
+    returned.accept_task.abort();
     for member in members {
         member.stop().await;
     }
@@ -245,52 +257,54 @@ async fn a_member_that_was_removed_while_down_is_told() {
 #[tokio::test(flavor = "multi_thread")]
 async fn one_of_three_writes_only_after_forcing_a_new_group() {
     let dir = tempfile::tempdir().unwrap();
-    let authority = Authority::new();
-    for member in three(&authority, dir.path()).await {
+    let tls = SharedTlsConfig::new();
+    for member in start_group_of_three(&tls, dir.path()).await {
         member.stop().await;
     }
     // One of three members has no quorum.
-    let first = authority.open(&dir.path().join("1")).await;
+    let first = tls.start_member(&dir.path().join("1")).await;
     let error =
-        timeout(scaled(Duration::from_secs(15)), first.store.commit(put("a", "1"))).await.unwrap();
+        timeout(scaled(Duration::from_secs(15)), first.store.commit(encrypted_put_txn("a", "1")))
+            .await
+            .unwrap();
     assert!(matches!(error, Err(StoreError::Unavailable(_))), "one of three decides nothing");
     // It starts a new group of one instead.
     first.stop().await;
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let forced = authority
-        .open_with(&dir.path().join("1"), listener, |config| config.force_new_group = true)
+    let forced = tls
+        .start_member_with(&dir.path().join("1"), listener, |config| config.force_new_group = true)
         .await;
     assert_eq!(forced.store.members().len(), 1);
-    assert_eq!(forced.get("k7").await.unwrap().len(), 300);
+    assert_eq!(forced.get_with_retries("k7").await.unwrap().len(), 300);
     assert!(forced.store.stats().compacted.0 > skiff_store::REVISION_GAP, "others may be ahead");
-    forced.put("a", "2").await;
+    forced.put_with_retries("a", "2").await;
     let group = forced.store.group();
     forced.stop().await;
 
-    let again = authority.open(&dir.path().join("1")).await;
-    assert_eq!((again.store.group(), again.store.members().len()), (group, 1));
-    assert_eq!(again.get("a").await.as_deref(), Some("2"));
+    let restarted = tls.start_member(&dir.path().join("1")).await;
+    assert_eq!((restarted.store.group(), restarted.store.members().len()), (group, 1));
+    assert_eq!(restarted.get_with_retries("a").await.as_deref(), Some("2"));
     // New members replace the lost ones, under new ids.
-    let fourth = join(&authority, &dir.path().join("4"), &again).await;
+    let fourth = join_as_voter(&tls, &dir.path().join("4"), &restarted).await;
     let ids: Vec<_> = fourth.store.members().iter().map(|member| member.id).collect();
     assert_eq!(ids, [1, 4]);
-    again.stop().await;
+    restarted.stop().await;
     fourth.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_group_is_forced_once() {
     let dir = tempfile::tempdir().unwrap();
-    let authority = Authority::new();
-    let first = authority.open(&dir.path().join("1")).await;
+    let tls = SharedTlsConfig::new();
+    let first = tls.start_member(&dir.path().join("1")).await;
     let mut group = first.store.group();
     first.stop().await;
     // The flag is in a systemd unit, and the machine restarts.
     let starts = [(true, true), (true, false), (true, false), (false, false), (true, true)];
     for (start, (flag, is_new)) in starts.into_iter().enumerate() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let set = |config: &mut StoreConfig| config.force_new_group = flag;
-        let member = authority.open_with(&dir.path().join("1"), listener, set).await;
+        let set_flag = |config: &mut StoreConfig| config.force_new_group = flag;
+        let member = tls.start_member_with(&dir.path().join("1"), listener, set_flag).await;
         let before = std::mem::replace(&mut group, member.store.group());
         assert_eq!(group != before, is_new, "start {start}");
         member.stop().await;
@@ -300,28 +314,28 @@ async fn a_group_is_forced_once() {
 #[tokio::test(flavor = "multi_thread")]
 async fn members_with_new_addresses_reconnect_after_one_is_told() {
     let dir = tempfile::tempdir().unwrap();
-    let authority = Authority::new();
-    for member in three(&authority, dir.path()).await {
+    let tls = SharedTlsConfig::new();
+    for member in start_group_of_three(&tls, dir.path()).await {
         member.stop().await;
     }
     // All addresses are new.
-    let second = authority.open(&dir.path().join("2")).await;
-    let third = authority.open(&dir.path().join("3")).await;
+    let second = tls.start_member(&dir.path().join("2")).await;
+    let third = tls.start_member(&dir.path().join("3")).await;
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let moved = vec![(2, second.address.to_string()), (3, third.address.to_string())];
-    let first = authority
-        .open_with(&dir.path().join("1"), listener, |config| {
+    let first = tls
+        .start_member_with(&dir.path().join("1"), listener, |config| {
             config.peers.as_mut().unwrap().moved = moved;
         })
         .await;
-    second.put("a", "again").await;
+    second.put_with_retries("a", "again").await;
     let members = [first, second, third];
     let addresses: Vec<_> = members.iter().map(|member| member.address.to_string()).collect();
     for member in &members {
-        let noted = |store: &Store| {
+        let has_new_addresses = |store: &Store| {
             store.members().iter().map(|member| &member.contact.address).eq(&addresses)
         };
-        member.until("the group notes the new addresses", noted).await;
+        member.wait_until("the group notes the new addresses", has_new_addresses).await;
     }
     for member in members {
         member.stop().await;

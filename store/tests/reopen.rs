@@ -3,9 +3,9 @@
 use bytes::Bytes;
 use skiff_store::{Draft, Key, KeyRange, Revision, Store, StoreConfig, Txn, Write};
 
-use crate::snapshots::until_covered;
+use crate::snapshots::wait_for_snapshot;
 
-fn put(name: &str, text: &str, encrypted: bool) -> Txn {
+fn put_txn(name: &str, text: &str, encrypted: bool) -> Txn {
     let draft =
         Draft { bytes: Bytes::copy_from_slice(text.as_bytes()), revision_at: None, encrypted };
     Txn::default().write(Write::Put(Key::from(name), draft))
@@ -19,7 +19,7 @@ async fn all_data_survives_a_clean_close() {
         let store = Store::open(config.clone()).await.unwrap();
         assert_eq!(store.revision(), Revision(round * 50));
         for n in 0..50 {
-            store.commit(put(&format!("{round}/{n}"), "value", n % 3 == 0)).await.unwrap();
+            store.commit(put_txn(&format!("{round}/{n}"), "value", n % 3 == 0)).await.unwrap();
         }
         assert_eq!(store.snapshot().len() as u64, (round + 1) * 50);
         assert!(store.snapshot().range(&KeyRange::all()).all(|entry| entry.value == "value"));
@@ -29,26 +29,26 @@ async fn all_data_survives_a_clean_close() {
 
 /// Returns the state that readers see, to compare it before and after a
 /// restart.
-fn visible(store: &Store) -> (Revision, u128, Vec<std::sync::Arc<skiff_store::Entry>>) {
+fn visible_state(store: &Store) -> (Revision, u128, Vec<std::sync::Arc<skiff_store::Entry>>) {
     let snapshot = store.snapshot();
     (snapshot.revision(), store.stats().digest, snapshot.range(&KeyRange::all()).cloned().collect())
 }
 
 /// Writes new keys, replacements, deletions, secrets, and values that take many
 /// rows of the tree.
-async fn fill(store: &Store, rounds: u32) {
+async fn write_sample_data(store: &Store, rounds: u32) {
     for n in 0..rounds {
         store
-            .commit(put(&format!("small/{}", n % 50), &format!("value {n}"), false))
+            .commit(put_txn(&format!("small/{}", n % 50), &format!("value {n}"), false))
             .await
             .unwrap();
         store
-            .commit(put(&format!("secret/{}", n % 10), &format!("SECRET-{n}"), true))
+            .commit(put_txn(&format!("secret/{}", n % 10), &format!("SECRET-{n}"), true))
             .await
             .unwrap();
         if n % 10 == 0 {
             let large = "x".repeat(((n as usize * 7919) % 200_000) + 1);
-            store.commit(put(&format!("large/{}", n % 30), &large, false)).await.unwrap();
+            store.commit(put_txn(&format!("large/{}", n % 30), &large, false)).await.unwrap();
         }
         if n % 3 == 0 {
             let txn = Txn::default()
@@ -64,19 +64,19 @@ async fn watches_resume_across_a_restart() {
     let dir = tempfile::tempdir().unwrap();
     let config = StoreConfig::new(dir.path(), [1; 32]);
     let store = Store::open(config.clone()).await.unwrap();
-    fill(&store, 200).await;
+    write_sample_data(&store, 200).await;
     let mut watch = store.watch(KeyRange::all(), Revision(0)).unwrap();
     let mut before = Vec::new();
     while watch.revision() < store.revision() {
         before.extend(watch.next().await.unwrap());
     }
-    let was = visible(&store);
+    let expected = visible_state(&store);
     let applied = store.stats().applied_index;
     store.close().await.unwrap();
 
     let store = Store::open(config).await.unwrap();
     assert_eq!(store.stats().loaded_index, applied, "from the tree, without a replay");
-    assert_eq!(visible(&store), was);
+    assert_eq!(visible_state(&store), expected);
     let mut watch = store.watch(KeyRange::all(), Revision(0)).unwrap();
     let mut after = Vec::new();
     while watch.revision() < store.revision() {
@@ -94,20 +94,20 @@ async fn snapshots_and_truncation_lose_nothing() {
         StoreConfig { snapshot_log_bytes: 100_000, ..StoreConfig::new(dir.path(), [1; 32]) };
     for _ in 0..3 {
         let store = Store::open(config.clone()).await.unwrap();
-        fill(&store, 300).await;
-        until_covered(&store, 1).await;
-        let was = visible(&store);
+        write_sample_data(&store, 300).await;
+        wait_for_snapshot(&store, 1).await;
+        let expected = visible_state(&store);
         let snapshot = store.stats().snapshot_index;
         let applied = store.stats().applied_index;
         store.close().await.unwrap();
         let store = Store::open(config.clone()).await.unwrap();
-        assert_eq!(visible(&store), was);
+        assert_eq!(visible_state(&store), expected);
         assert_eq!(store.stats().loaded_index, applied, "from the tree");
         // Another start, without the tree.
         store.close().await.unwrap();
         skiff_files::remove_tree(&dir.path().join("state")).unwrap();
         let store = Store::open(config.clone()).await.unwrap();
-        assert_eq!(visible(&store), was);
+        assert_eq!(visible_state(&store), expected);
         let loaded = store.stats().loaded_index;
         assert!(loaded >= snapshot, "from a snapshot: {loaded}, the one before was {snapshot}");
         store.close().await.unwrap();
@@ -120,8 +120,8 @@ async fn a_checkpoint_completes_without_further_writes() {
     let config =
         StoreConfig { snapshot_log_bytes: 100_000, ..StoreConfig::new(dir.path(), [1; 32]) };
     let store = Store::open(config).await.unwrap();
-    store.commit(put("large", &"x".repeat(200_000), false)).await.unwrap();
-    until_covered(&store, store.stats().applied_index).await;
+    store.commit(put_txn("large", &"x".repeat(200_000), false)).await.unwrap();
+    wait_for_snapshot(&store, store.stats().applied_index).await;
     store.close().await.unwrap();
 }
 
@@ -158,7 +158,7 @@ async fn opens_a_store_of_the_first_release() {
             }
             assert_eq!(store.snapshot().get("key/4").unwrap().value, "value 44");
             assert_eq!(store.group(), 0, "its group had no number, and keeps none");
-            store.commit(put(&format!("new/{start}"), "value", true)).await.unwrap();
+            store.commit(put_txn(&format!("new/{start}"), "value", true)).await.unwrap();
             store.close().await.unwrap();
         }
     }

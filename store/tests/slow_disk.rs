@@ -13,16 +13,17 @@ use skiff_test_needs::scaled;
 /// `sled` can deadlock when each of its threads has a write.
 const SLED_THREADS: usize = 7;
 
-static WRITES: AtomicUsize = AtomicUsize::new(0);
-static MOST_WRITES: AtomicUsize = AtomicUsize::new(0);
+static CONCURRENT_WRITES: AtomicUsize = AtomicUsize::new(0);
+static MAX_CONCURRENT_WRITES: AtomicUsize = AtomicUsize::new(0);
 
 /// Each write of `sled` ends with this call.
 // SAFETY: the signature is that of the C library's function.
 #[unsafe(no_mangle)]
 extern "C" fn sync_file_range(_: libc::c_int, _: i64, _: i64, _: libc::c_uint) -> libc::c_int {
-    MOST_WRITES.fetch_max(WRITES.fetch_add(1, SeqCst) + 1, SeqCst);
+    let running = CONCURRENT_WRITES.fetch_add(1, SeqCst) + 1;
+    MAX_CONCURRENT_WRITES.fetch_max(running, SeqCst);
     std::thread::sleep(Duration::from_millis(30));
-    WRITES.fetch_sub(1, SeqCst);
+    CONCURRENT_WRITES.fetch_sub(1, SeqCst);
     0
 }
 
@@ -38,7 +39,10 @@ async fn a_save_never_occupies_all_threads_of_sled() {
         store.commit(writes.fold(Txn::default(), Txn::write)).await.unwrap();
         let closed = tokio::time::timeout(scaled(Duration::from_secs(60)), store.close()).await;
         closed.unwrap().unwrap();
-        let most = MOST_WRITES.swap(0, SeqCst);
-        assert!((1..SLED_THREADS).contains(&most), "{most} writes at once for {size} bytes");
+        let max_writes = MAX_CONCURRENT_WRITES.swap(0, SeqCst);
+        assert!(
+            (1..SLED_THREADS).contains(&max_writes),
+            "{max_writes} writes at once for {size} bytes"
+        );
     }
 }

@@ -18,20 +18,20 @@ fn key(name: &str) -> Key {
     Key::from(name)
 }
 
-fn draft(text: &str) -> Draft {
+fn plain_draft(text: &str) -> Draft {
     Draft { bytes: Bytes::copy_from_slice(text.as_bytes()), revision_at: None, encrypted: false }
 }
 
-fn put(name: &str, text: &str) -> Txn {
-    Txn::default().write(Write::Put(key(name), draft(text)))
+fn put_txn(name: &str, text: &str) -> Txn {
+    Txn::default().write(Write::Put(key(name), plain_draft(text)))
 }
 
-fn delete(name: &str) -> Txn {
+fn delete_txn(name: &str) -> Txn {
     Txn::default().write(Write::Delete(key(name)))
 }
 
 /// Resources of a store: its directory or etcd.
-enum Ground {
+enum BackendResources {
     Memory,
     Disk(#[expect(dead_code)] tempfile::TempDir),
     Etcd(#[expect(dead_code)] Box<EtcdServer>),
@@ -39,58 +39,65 @@ enum Ground {
 
 /// Opens one store of each kind, so that every test covers all of them. etcd's
 /// revisions do not start at zero, so tests count from the first one.
-async fn stores() -> Vec<(&'static str, Store, Ground)> {
+async fn open_store_of_each_backend() -> Vec<(&'static str, Store, BackendResources)> {
     let dir = tempfile::tempdir().unwrap();
     let disk = Store::open(StoreConfig::new(dir.path(), [1; 32])).await.unwrap();
     let mut stores = vec![
-        ("memory", Store::memory().await.unwrap(), Ground::Memory),
-        ("disk", disk, Ground::Disk(dir)),
+        ("memory", Store::memory().await.unwrap(), BackendResources::Memory),
+        ("disk", disk, BackendResources::Disk(dir)),
     ];
     if !skipped(ETCD) {
         let etcd = EtcdServer::start();
-        stores.push(("etcd", etcd.store().await, Ground::Etcd(Box::new(etcd))));
+        stores.push(("etcd", etcd.store().await, BackendResources::Etcd(Box::new(etcd))));
     }
     stores
 }
 
 /// Returns a function that numbers the revisions after the newest one.
-fn counting(store: &Store) -> impl Fn(u64) -> Revision + use<> {
+fn revision_counter(store: &Store) -> impl Fn(u64) -> Revision + use<> {
     let Revision(base) = store.revision();
     move |n| Revision(base + n)
 }
 
 #[tokio::test]
 async fn a_write_is_read_back_at_its_revision() {
-    for (kind, store, _ground) in stores().await {
-        let at = counting(&store);
-        let committed = store.commit(put("a", "1")).await.unwrap();
-        assert_eq!(committed.revision, at(1), "{kind}");
+    for (kind, store, _resources) in open_store_of_each_backend().await {
+        let nth_revision = revision_counter(&store);
+        let committed = store.commit(put_txn("a", "1")).await.unwrap();
+        assert_eq!(committed.revision, nth_revision(1), "{kind}");
         let entry = store.snapshot().get("a").unwrap();
         assert_eq!(committed.entries, std::slice::from_ref(&entry), "{kind}");
-        assert_eq!((entry.created, entry.modified, &entry.value[..]), (at(1), at(1), &b"1"[..]));
+        assert_eq!(
+            (entry.created, entry.modified, &entry.value[..]),
+            (nth_revision(1), nth_revision(1), &b"1"[..])
+        );
 
-        let replaced = store.commit(put("a", "2")).await.unwrap();
-        assert_eq!(replaced.entries[0].created, at(1), "{kind}: a replacement keeps its creation");
-        let gone = store.commit(delete("a")).await.unwrap();
-        assert_eq!(gone.deleted, replaced.entries, "{kind}");
-        let again = store.commit(put("a", "3")).await.unwrap();
-        assert_eq!(again.entries[0].created, at(4), "{kind}: a new life begins anew");
+        let replaced = store.commit(put_txn("a", "2")).await.unwrap();
+        assert_eq!(
+            replaced.entries[0].created,
+            nth_revision(1),
+            "{kind}: a replacement keeps its creation"
+        );
+        let deletion = store.commit(delete_txn("a")).await.unwrap();
+        assert_eq!(deletion.deleted, replaced.entries, "{kind}");
+        let recreated = store.commit(put_txn("a", "3")).await.unwrap();
+        assert_eq!(recreated.entries[0].created, nth_revision(4), "{kind}: a new life begins anew");
     }
 }
 
 #[tokio::test]
 async fn the_revision_is_inserted_into_the_value() {
-    for (kind, store, _ground) in stores().await {
-        let at = counting(&store);
+    for (kind, store, _resources) in open_store_of_each_backend().await {
+        let nth_revision = revision_counter(&store);
         for round in 1..=11u64 {
-            let hole = Draft {
+            let draft = Draft {
                 bytes: Bytes::from_static(b"{\"rv\":\"\"}"),
                 revision_at: Some(7),
                 encrypted: round % 2 == 0,
             };
             let committed =
-                store.commit(Txn::default().write(Write::Put(key("a"), hole))).await.unwrap();
-            let expected = format!("{{\"rv\":\"{}\"}}", at(round));
+                store.commit(Txn::default().write(Write::Put(key("a"), draft))).await.unwrap();
+            let expected = format!("{{\"rv\":\"{}\"}}", nth_revision(round));
             assert_eq!(committed.entries[0].value, expected, "{kind}");
         }
     }
@@ -98,18 +105,18 @@ async fn the_revision_is_inserted_into_the_value() {
 
 #[tokio::test]
 async fn failed_and_empty_transactions_take_no_revision() {
-    for (kind, store, _ground) in stores().await {
-        let at = counting(&store);
-        store.commit(put("a", "1")).await.unwrap();
+    for (kind, store, _resources) in open_store_of_each_backend().await {
+        let nth_revision = revision_counter(&store);
+        store.commit(put_txn("a", "1")).await.unwrap();
         let entry = store.snapshot().get("a").unwrap();
         let refused = [
             ("absent", Compare::Absent(key("a")), Some(entry.clone())),
-            ("unchanged", Compare::Unchanged(key("a"), at(9)), Some(entry.clone())),
+            ("unchanged", Compare::Unchanged(key("a"), nth_revision(9)), Some(entry.clone())),
             ("present", Compare::Present(key("b")), None),
-            ("unchanged but gone", Compare::Unchanged(key("b"), at(1)), None),
+            ("unchanged but gone", Compare::Unchanged(key("b"), nth_revision(1)), None),
         ];
         for (name, compare, expected) in refused {
-            match store.commit(put("c", "x").when(compare)).await {
+            match store.commit(put_txn("c", "x").when(compare)).await {
                 Err(StoreError::Conflict { current, .. }) => {
                     assert_eq!(current, expected, "{kind}: {name}")
                 }
@@ -117,24 +124,28 @@ async fn failed_and_empty_transactions_take_no_revision() {
             }
         }
         assert_eq!(
-            store.commit(delete("b")).await.unwrap().revision,
-            at(1),
+            store.commit(delete_txn("b")).await.unwrap().revision,
+            nth_revision(1),
             "{kind}: nothing to delete"
         );
         assert_eq!(
             store.commit(Txn::default()).await.unwrap().revision,
-            at(1),
+            nth_revision(1),
             "{kind}: nothing at all"
         );
-        assert_eq!(store.commit(put("c", "x")).await.unwrap().revision, at(2), "{kind}: no gap");
+        assert_eq!(
+            store.commit(put_txn("c", "x")).await.unwrap().revision,
+            nth_revision(2),
+            "{kind}: no gap"
+        );
     }
 }
 
 #[tokio::test]
 async fn one_of_many_writers_of_the_same_revision_wins() {
-    for (kind, store, _ground) in stores().await {
-        let at = counting(&store);
-        store.commit(put("counter", "0")).await.unwrap();
+    for (kind, store, _resources) in open_store_of_each_backend().await {
+        let nth_revision = revision_counter(&store);
+        store.commit(put_txn("counter", "0")).await.unwrap();
         let mut tasks = tokio::task::JoinSet::new();
         for _ in 0..16 {
             let store = store.clone();
@@ -145,7 +156,7 @@ async fn one_of_many_writers_of_the_same_revision_wins() {
                         let entry = store.snapshot().get("counter").unwrap();
                         let number: u64 =
                             std::str::from_utf8(&entry.value).unwrap().parse().unwrap();
-                        let txn = put("counter", &(number + 1).to_string())
+                        let txn = put_txn("counter", &(number + 1).to_string())
                             .when(Compare::Unchanged(key("counter"), entry.modified));
                         match store.commit(txn).await {
                             Ok(_) => break,
@@ -158,21 +169,21 @@ async fn one_of_many_writers_of_the_same_revision_wins() {
         }
         tasks.join_all().await;
         assert_eq!(store.snapshot().get("counter").unwrap().value, "160", "{kind}");
-        assert_eq!(store.revision(), at(161), "{kind}");
+        assert_eq!(store.revision(), nth_revision(161), "{kind}");
     }
 }
 
 #[tokio::test]
 async fn snapshots_are_immutable() {
-    for (kind, store, _ground) in stores().await {
-        let at = counting(&store);
+    for (kind, store, _resources) in open_store_of_each_backend().await {
+        let nth_revision = revision_counter(&store);
         for n in 0..10 {
-            store.commit(put(&format!("k{n}"), "old")).await.unwrap();
+            store.commit(put_txn(&format!("k{n}"), "old")).await.unwrap();
         }
         let before = store.snapshot();
-        store.commit(put("k3", "new")).await.unwrap();
-        store.commit(delete("k4")).await.unwrap();
-        store.commit(put("k99", "new")).await.unwrap();
+        store.commit(put_txn("k3", "new")).await.unwrap();
+        store.commit(delete_txn("k4")).await.unwrap();
+        store.commit(put_txn("k99", "new")).await.unwrap();
         let old: Vec<_> =
             before.range(&KeyRange::prefix("k")).map(|entry| entry.key.to_string()).collect();
         assert_eq!(old.len(), 10, "{kind}");
@@ -180,24 +191,27 @@ async fn snapshots_are_immutable() {
         // The same state by its revision.
         let again = store.snapshot_at(before.revision()).unwrap();
         assert!(again.range(&KeyRange::all()).eq(before.range(&KeyRange::all())), "{kind}");
-        assert_eq!(store.snapshot_latest().await.unwrap().revision(), at(13), "{kind}");
+        assert_eq!(store.snapshot_latest().await.unwrap().revision(), nth_revision(13), "{kind}");
         let empty = KeyRange { start: key("z"), end: Some(key("a")) };
         assert_eq!(before.range(&empty).count(), 0, "{kind}: a range that ends before it starts");
-        assert!(matches!(store.snapshot_at(at(14)), Err(StoreError::Future { .. })), "{kind}");
+        assert!(
+            matches!(store.snapshot_at(nth_revision(14)), Err(StoreError::Future { .. })),
+            "{kind}"
+        );
     }
 }
 
 #[tokio::test]
 async fn a_watch_reports_every_change_once_and_in_order() {
-    for (kind, store, _ground) in stores().await {
-        let at = counting(&store);
-        let mut watch = store.watch(KeyRange::prefix("a/"), at(0)).unwrap();
+    for (kind, store, _resources) in open_store_of_each_backend().await {
+        let nth_revision = revision_counter(&store);
+        let mut watch = store.watch(KeyRange::prefix("a/"), nth_revision(0)).unwrap();
         let writer = {
             let store = store.clone();
             tokio::spawn(async move {
                 for n in 0..300u32 {
-                    store.commit(put(&format!("a/{}", n % 7), &n.to_string())).await.unwrap();
-                    store.commit(put(&format!("b/{n}"), "other")).await.unwrap();
+                    store.commit(put_txn(&format!("a/{}", n % 7), &n.to_string())).await.unwrap();
+                    store.commit(put_txn(&format!("b/{n}"), "other")).await.unwrap();
                 }
             })
         };
@@ -213,7 +227,7 @@ async fn a_watch_reports_every_change_once_and_in_order() {
         }
         writer.await.unwrap();
         for (n, event) in seen.iter().enumerate() {
-            assert_eq!(event.revision, at(2 * n as u64 + 1), "{kind}");
+            assert_eq!(event.revision, nth_revision(2 * n as u64 + 1), "{kind}");
             assert_eq!(event.entry.as_ref().unwrap().value, n.to_string(), "{kind}");
             assert_eq!(event.previous.is_some(), n >= 7, "{kind}");
         }
@@ -228,26 +242,26 @@ async fn a_watch_reports_every_change_once_and_in_order() {
 
 #[tokio::test]
 async fn a_narrow_watch_misses_nothing_and_keeps_up_while_it_sleeps() {
-    for (kind, store, _ground) in stores().await {
+    for (kind, store, _resources) in open_store_of_each_backend().await {
         let ranges = vec![KeyRange::prefix("a/"), KeyRange::one("b/1")];
         let watch = store.watch_ranges(ranges, store.revision()).unwrap();
         let mut watch = watch.tagged(Tag::new("on", "me").unwrap());
-        let mine = r#"{"on":"me"}"#;
-        let other = r#"{"on":"you"}"#;
+        let tagged_value = r#"{"on":"me"}"#;
+        let other_value = r#"{"on":"you"}"#;
         let round = [
-            (put("a/1", mine), true),
-            (put("a/2", other), false),
-            (put("b/1", mine), true),
-            (put("b/10", mine), false),
-            (put("a/1", other), true),
-            (delete("b/1"), true),
-            (delete("a/1"), false),
+            (put_txn("a/1", tagged_value), true),
+            (put_txn("a/2", other_value), false),
+            (put_txn("b/1", tagged_value), true),
+            (put_txn("b/10", tagged_value), false),
+            (put_txn("a/1", other_value), true),
+            (delete_txn("b/1"), true),
+            (delete_txn("a/1"), false),
         ];
         let write = async {
             let mut expected = Vec::new();
-            for (txn, concerns) in round.iter().cycle().take(20 * round.len()) {
+            for (txn, is_reported) in round.iter().cycle().take(20 * round.len()) {
                 let revision = store.commit(txn.clone()).await.unwrap().revision;
-                expected.extend(concerns.then_some(revision));
+                expected.extend(is_reported.then_some(revision));
             }
             expected
         };
@@ -262,26 +276,26 @@ async fn a_narrow_watch_misses_nothing_and_keeps_up_while_it_sleeps() {
         assert_eq!(seen, expected, "{kind}");
 
         assert!(tokio::time::timeout(Duration::ZERO, watch.next()).await.is_err(), "{kind}");
-        let passed = store.commit(put("a/2", other)).await.unwrap().revision;
+        let skipped_revision = store.commit(put_txn("a/2", other_value)).await.unwrap().revision;
         // A write may be answered before it is announced, but the one before it has been.
-        store.commit(put("a/2", other)).await.unwrap();
-        store.compact(passed).unwrap();
-        let next = store.commit(put("b/1", mine)).await.unwrap().revision;
+        store.commit(put_txn("a/2", other_value)).await.unwrap();
+        store.compact(skipped_revision).unwrap();
+        let next = store.commit(put_txn("b/1", tagged_value)).await.unwrap().revision;
         assert_eq!(watch.next().await.unwrap()[0].revision, next, "{kind}");
     }
 }
 
 #[tokio::test]
 async fn list_then_watch_has_no_gap_under_load() {
-    for (kind, store, _ground) in stores().await {
-        let all = counting(&store)(400);
+    for (kind, store, _resources) in open_store_of_each_backend().await {
+        let last_revision = revision_counter(&store)(400);
         let writers: Vec<_> = (0..4)
             .map(|writer| {
                 let store = store.clone();
                 tokio::spawn(async move {
                     for n in 0..100 {
                         store
-                            .commit(put(&format!("{writer}/{}", n % 5), &n.to_string()))
+                            .commit(put_txn(&format!("{writer}/{}", n % 5), &n.to_string()))
                             .await
                             .unwrap();
                     }
@@ -299,7 +313,7 @@ async fn list_then_watch_has_no_gap_under_load() {
                     .map(|entry| (entry.key.clone(), entry.value.clone()))
                     .collect();
                 let mut watch = store.watch(KeyRange::all(), start.revision()).unwrap();
-                while watch.revision() < all {
+                while watch.revision() < last_revision {
                     for event in watch.next().await.unwrap() {
                         let entry = event.entry.as_ref().unwrap();
                         state.insert(entry.key.clone(), entry.value.clone());
@@ -329,13 +343,13 @@ async fn watches_outside_the_window_get_an_error() {
     let store = Store::open(config).await.unwrap();
     let mut slow = store.watch(KeyRange::all(), Revision(0)).unwrap();
     for n in 0..500 {
-        store.commit(put("a", &n.to_string())).await.unwrap();
+        store.commit(put_txn("a", &n.to_string())).await.unwrap();
     }
     let oldest = store.stats().compacted;
     assert!(oldest > Revision(300), "the window is bounded by bytes, it begins after {oldest}");
     match slow.next().await {
-        Err(StoreError::Compacted { wanted: Revision(0), oldest: told }) => {
-            assert_eq!(told, oldest)
+        Err(StoreError::Compacted { wanted: Revision(0), oldest: reported }) => {
+            assert_eq!(reported, oldest)
         }
         other => panic!("{other:?}"),
     }
@@ -354,11 +368,11 @@ async fn a_pinned_snapshot_outlives_the_window() {
     let dir = tempfile::tempdir().unwrap();
     let config = StoreConfig { history_bytes: 1000, ..StoreConfig::new(dir.path(), [1; 32]) };
     let store = Store::open(config).await.unwrap();
-    store.commit(put("a", "old")).await.unwrap();
+    store.commit(put_txn("a", "old")).await.unwrap();
     let old = store.snapshot();
     store.pin(&old);
     for n in 0..100 {
-        store.commit(put("a", &n.to_string())).await.unwrap();
+        store.commit(put_txn("a", &n.to_string())).await.unwrap();
     }
     assert_eq!(store.snapshot_at(Revision(1)).unwrap().get("a").unwrap().value, "old");
     assert!(matches!(store.snapshot_at(Revision(2)), Err(StoreError::Compacted { .. })));
@@ -366,21 +380,21 @@ async fn a_pinned_snapshot_outlives_the_window() {
 
 #[tokio::test]
 async fn closing_ends_every_clone() {
-    for (kind, store, _ground) in stores().await {
-        let at = counting(&store);
+    for (kind, store, _resources) in open_store_of_each_backend().await {
+        let nth_revision = revision_counter(&store);
         let clone = store.clone();
-        let mut watch = store.watch(KeyRange::all(), at(0)).unwrap();
+        let mut watch = store.watch(KeyRange::all(), nth_revision(0)).unwrap();
         let watching = tokio::spawn(async move { watch.next().await });
         store.close().await.unwrap();
         assert!(matches!(watching.await.unwrap(), Err(StoreError::Closed)), "{kind}");
-        assert!(matches!(clone.commit(put("a", "1")).await, Err(StoreError::Closed)), "{kind}");
+        assert!(matches!(clone.commit(put_txn("a", "1")).await, Err(StoreError::Closed)), "{kind}");
         clone.close().await.unwrap();
     }
 }
 
 #[tokio::test]
 async fn a_store_of_one_leads_from_the_start() {
-    for (kind, store, _ground) in stores().await {
+    for (kind, store, _resources) in open_store_of_each_backend().await {
         let leadership = *store.leadership().borrow();
         assert!(leadership.is_leader, "{kind}: {leadership:?}");
         assert_eq!(leadership.leader, Some(store.stats().member), "{kind}");
@@ -396,7 +410,7 @@ async fn many_writers_share_a_sync() {
     let mut tasks = tokio::task::JoinSet::new();
     for n in 0..200 {
         let store = store.clone();
-        tasks.spawn(async move { store.commit(put(&format!("k{n}"), "v")).await.unwrap() });
+        tasks.spawn(async move { store.commit(put_txn(&format!("k{n}"), "v")).await.unwrap() });
     }
     tasks.join_all().await;
     let stats = store.stats();

@@ -32,7 +32,7 @@ use crate::types::{Compare, Event, Txn, Write};
 struct Call {
     operation: Operation,
     /// Newest revision that any client knew when the call began.
-    known: u64,
+    known_revision: u64,
     outcome: Option<Outcome>,
 }
 
@@ -97,16 +97,16 @@ pub struct History {
     calls: Vec<Call>,
     /// Changes of each revision, as members published them.
     changes: BTreeMap<u64, Vec<Change>>,
-    known: u64,
+    newest_known_revision: u64,
     /// Revisions may be missing: they belong to keys that are not recorded.
-    some_keys: bool,
+    has_only_some_keys: bool,
 }
 
 impl History {
     /// Creates a history that records only the changes of some keys: revisions
     /// may be missing between them.
     pub fn of_some_keys() -> Self {
-        Self { some_keys: true, ..Self::default() }
+        Self { has_only_some_keys: true, ..Self::default() }
     }
 
     /// Number of the next call.
@@ -116,7 +116,11 @@ impl History {
 
     /// Records the start of a call and returns its number.
     pub fn begin(&mut self, operation: Operation) -> usize {
-        self.calls.push(Call { operation, known: self.known, outcome: None });
+        self.calls.push(Call {
+            operation,
+            known_revision: self.newest_known_revision,
+            outcome: None,
+        });
         self.calls.len() - 1
     }
 
@@ -127,21 +131,24 @@ impl History {
 
     /// Records the outcome of a call.
     pub fn complete(&mut self, call: usize, outcome: Outcome) {
-        let shown = match &outcome {
+        let revision_seen = match &outcome {
             Outcome::Written { revision, .. } | Outcome::Read { revision, .. } => *revision,
             Outcome::Conflict { modified, .. } => modified.unwrap_or(0),
-            Outcome::Got(found) => found.as_ref().map_or(0, |(revision, _)| *revision),
+            Outcome::Got(entry) => entry.as_ref().map_or(0, |(revision, _)| *revision),
             Outcome::Refused | Outcome::Deposed | Outcome::Unknown => 0,
         };
-        self.known = self.known.max(shown);
+        self.newest_known_revision = self.newest_known_revision.max(revision_seen);
         self.calls[call].outcome = Some(outcome);
     }
 
     /// Records the events that a member has published. All members must publish
     /// the same.
     pub fn publish(&mut self, events: &[Event]) -> Result<(), String> {
-        for whole in events.chunk_by(|a, b| a.revision == b.revision) {
-            self.record(whole[0].revision.0, whole.iter().map(Change::of).collect())?;
+        for same_revision in events.chunk_by(|a, b| a.revision == b.revision) {
+            self.record(
+                same_revision[0].revision.0,
+                same_revision.iter().map(Change::of).collect(),
+            )?;
         }
         Ok(())
     }
@@ -150,14 +157,14 @@ impl History {
     pub fn record(&mut self, revision: u64, changes: Vec<Change>) -> Result<(), String> {
         // Only committed changes are published, so later operations must see
         // them.
-        self.known = self.known.max(revision);
+        self.newest_known_revision = self.newest_known_revision.max(revision);
         match self.changes.get(&revision) {
             None => {
                 self.changes.insert(revision, changes);
                 Ok(())
             }
-            Some(known) if *known == changes => Ok(()),
-            Some(known) => Err(format!("revision {revision} is {changes:?} and {known:?}")),
+            Some(recorded) if *recorded == changes => Ok(()),
+            Some(recorded) => Err(format!("revision {revision} is {changes:?} and {recorded:?}")),
         }
     }
 
@@ -183,124 +190,152 @@ impl History {
         to: u64,
         received: &[(u64, Change)],
     ) -> Result<(), String> {
-        let there_was: Vec<(u64, &Change)> = (self.changes.range(after + 1..to.max(after) + 1))
+        let changes_in_range = self.changes.range(after + 1..to.max(after) + 1);
+        let expected: Vec<(u64, &Change)> = changes_in_range
             .flat_map(|(revision, changes)| changes.iter().map(|change| (*revision, change)))
             .filter(|(_, change)| change.key.starts_with(prefix))
             .collect();
-        if received
-            .iter()
-            .map(|(revision, change)| (*revision, change))
-            .eq(there_was.iter().copied())
-        {
+        let reported = received.iter().map(|(revision, change)| (*revision, change));
+        if reported.eq(expected.iter().copied()) {
             return Ok(());
         }
         Err(format!(
-            "a watch of {prefix:?} told {received:?} after {after} and up to {to}, there was {there_was:?}"
+            "a watch of {prefix:?} told {received:?} after {after} and up to {to}, there was {expected:?}"
         ))
     }
 
     /// Checks all calls, at the end of the run.
     pub fn check(&self) -> Result<(), String> {
-        if !self.some_keys {
+        if !self.has_only_some_keys {
             for (revision, expected) in self.changes.keys().zip(1..) {
                 if *revision != expected {
                     return Err(format!("revision {expected} is missing"));
                 }
             }
         }
-        let states = States::of(&self.changes);
-        let mut deleted = Vec::new();
-        let mut terms: BTreeMap<u64, u64> = BTreeMap::new();
+        let states = StateHistory::from_changes(&self.changes);
+        let mut acknowledged_deletes = Vec::new();
+        let mut terms_by_revision: BTreeMap<u64, u64> = BTreeMap::new();
         for (number, call) in self.calls.iter().enumerate() {
-            let wrong = |why: String| {
+            let violation = |why: String| {
                 Err(format!("call {number} {:?} {:?}: {why}", call.operation, call.outcome))
             };
             match (&call.operation, &call.outcome) {
                 (Operation::Write(txn), Some(Outcome::Written { revision, changed })) => {
-                    if *revision > self.newest() || *revision < call.known + u64::from(*changed) {
-                        return wrong(format!("{} was known before it began", call.known));
+                    if *revision > self.newest()
+                        || *revision < call.known_revision + u64::from(*changed)
+                    {
+                        return violation(format!(
+                            "{} was known before it began",
+                            call.known_revision
+                        ));
                     }
-                    if let Some(why) = self.problem_of_write(txn, *revision, *changed, &states) {
-                        return wrong(why);
+                    if let Some(why) =
+                        self.reason_write_is_impossible(txn, *revision, *changed, &states)
+                    {
+                        return violation(why);
                     }
-                    let is_delete = |write: &&Write| matches!(write, Write::Delete(_));
-                    if *changed && txn.writes.iter().any(|write| is_delete(&write)) {
-                        deleted.push(*revision);
+                    let is_delete = |write: &Write| matches!(write, Write::Delete(_));
+                    if *changed && txn.writes.iter().any(is_delete) {
+                        acknowledged_deletes.push(*revision);
                     }
                     for compare in &txn.compares {
                         if let Compare::Term(term) = compare {
-                            terms.insert(*revision, *term);
+                            terms_by_revision.insert(*revision, *term);
                         }
                     }
                 }
                 (Operation::Write(txn), Some(Outcome::Conflict { key, modified })) => {
-                    let Some(compare) = txn.compares.iter().find(|c| key_of(c) == Some(key)) else {
-                        return wrong("it named no condition on that key".into());
+                    let is_on_key = |compare: &&Compare| condition_key(compare) == Some(key);
+                    let Some(compare) = txn.compares.iter().find(is_on_key) else {
+                        return violation("it named no condition on that key".into());
                     };
-                    if holds(compare, *modified) {
-                        return wrong("the condition holds for what it was told".into());
+                    if is_condition_true(compare, *modified) {
+                        return violation("the condition holds for what it was told".into());
                     }
-                    if !states.ever(key, *modified, call.known) {
-                        return wrong(format!("never so after revision {}", call.known));
+                    if !states.had_state_since(key, *modified, call.known_revision) {
+                        return violation(format!(
+                            "never so after revision {}",
+                            call.known_revision
+                        ));
                     }
                 }
                 (Operation::Write(txn), Some(Outcome::Refused)) => {
-                    if !states.ever_refused(&txn.compares, call.known) {
-                        return wrong(format!("all held at any time after {}", call.known));
+                    if !states.was_any_condition_false_since(&txn.compares, call.known_revision) {
+                        return violation(format!(
+                            "all held at any time after {}",
+                            call.known_revision
+                        ));
                     }
                 }
-                (Operation::Get(key), Some(Outcome::Got(found))) => {
-                    let modified = found.as_ref().map(|(revision, _)| *revision);
-                    if !states.ever(key, modified, call.known) {
-                        return wrong(format!("never so after revision {}", call.known));
+                (Operation::Get(key), Some(Outcome::Got(entry))) => {
+                    let modified = entry.as_ref().map(|(revision, _)| *revision);
+                    if !states.had_state_since(key, modified, call.known_revision) {
+                        return violation(format!(
+                            "never so after revision {}",
+                            call.known_revision
+                        ));
                     }
-                    if let Some((revision, value)) = found
-                        && states.last(key, *revision).and_then(|(_, value)| value.as_ref())
+                    if let Some((revision, value)) = entry
+                        && states
+                            .last_change_up_to(key, *revision)
+                            .and_then(|(_, value)| value.as_ref())
                             != Some(value)
                     {
-                        return wrong(format!("revision {revision} wrote another value"));
+                        return violation(format!("revision {revision} wrote another value"));
                     }
                 }
                 (Operation::Read, Some(Outcome::Read { revision, entries })) => {
-                    let future = !self.some_keys && *revision > self.newest();
-                    if *revision < call.known || future {
-                        return wrong(format!("{} was known before it began", call.known));
+                    let is_unpublished = !self.has_only_some_keys && *revision > self.newest();
+                    if *revision < call.known_revision || is_unpublished {
+                        return violation(format!(
+                            "{} was known before it began",
+                            call.known_revision
+                        ));
                     }
-                    if states.at(*revision) != *entries {
-                        return wrong(format!("the state was {:?}", states.at(*revision)));
+                    if states.entries_at_revision(*revision) != *entries {
+                        return violation(format!(
+                            "the state was {:?}",
+                            states.entries_at_revision(*revision)
+                        ));
                     }
                 }
                 (Operation::Write(_), Some(Outcome::Deposed))
                 | (_, None | Some(Outcome::Unknown)) => {}
-                (asked, received) => return wrong(format!("{asked:?} cannot bring {received:?}")),
+                (operation, outcome) => {
+                    return violation(format!("{operation:?} cannot bring {outcome:?}"));
+                }
             }
         }
-        let mut order = terms.values();
-        if !order.clone().is_sorted() {
+        let mut terms = terms_by_revision.values();
+        if !terms.clone().is_sorted() {
             return Err(format!(
                 "a deposed leader wrote: {:?}",
-                order.by_ref().collect::<Vec<_>>()
+                terms.by_ref().collect::<Vec<_>>()
             ));
         }
-        deleted.sort_unstable();
-        if let Some(twice) = deleted.windows(2).find(|pair| pair[0] == pair[1]) {
-            return Err(format!("two calls were told of the deletion at revision {}", twice[0]));
+        acknowledged_deletes.sort_unstable();
+        if let Some(duplicate) = acknowledged_deletes.windows(2).find(|pair| pair[0] == pair[1]) {
+            return Err(format!(
+                "two calls were told of the deletion at revision {}",
+                duplicate[0]
+            ));
         }
-        self.check_owners(&deleted)
+        self.check_changes_belong_to_calls(&acknowledged_deletes)
     }
 
     /// The reason why a transaction cannot have succeeded at `revision`, if there is one.
-    fn problem_of_write(
+    fn reason_write_is_impossible(
         &self,
         txn: &Txn,
         revision: u64,
         changed: bool,
-        states: &States,
+        states: &StateHistory,
     ) -> Option<String> {
         let before = if changed { revision - 1 } else { revision };
         for compare in &txn.compares {
-            if let Some(key) = key_of(compare)
-                && !holds(compare, states.modified(key, before))
+            if let Some(key) = condition_key(compare)
+                && !is_condition_true(compare, states.last_write_revision(key, before))
             {
                 return Some(format!("{compare:?} did not hold at revision {before}"));
             }
@@ -312,29 +347,30 @@ impl History {
                     let value = Some(draft.bytes.to_vec());
                     expected.push(Change { key: key.to_string(), value });
                 }
-                Write::Delete(key) if states.modified(key, before).is_some() => {
+                Write::Delete(key) if states.last_write_revision(key, before).is_some() => {
                     expected.push(Change { key: key.to_string(), value: None });
                 }
                 Write::Delete(_) => {}
             }
         }
-        let none = Vec::new();
-        let found = if changed { self.changes.get(&revision).unwrap_or(&none) } else { &none };
-        (*found != expected).then(|| format!("revision {revision} is {found:?}"))
+        let no_changes = Vec::new();
+        let recorded =
+            if changed { self.changes.get(&revision).unwrap_or(&no_changes) } else { &no_changes };
+        (*recorded != expected).then(|| format!("revision {revision} is {recorded:?}"))
     }
 
     /// Checks that each change belongs to a call, and that each call took
     /// effect at most once. Values name the call that wrote them.
-    fn check_owners(&self, acknowledged_deletes: &[u64]) -> Result<(), String> {
+    fn check_changes_belong_to_calls(&self, acknowledged_deletes: &[u64]) -> Result<(), String> {
         let acknowledged: BTreeSet<u64> = acknowledged_deletes.iter().copied().collect();
-        let mut written: BTreeMap<Vec<u8>, u64> = BTreeMap::new();
-        let mut orphans: BTreeMap<&str, usize> = BTreeMap::new();
+        let mut revision_by_value: BTreeMap<Vec<u8>, u64> = BTreeMap::new();
+        let mut unacknowledged_deletes: BTreeMap<&str, usize> = BTreeMap::new();
         for (revision, changes) in &self.changes {
             for change in changes {
                 match &change.value {
                     Some(value) => {
-                        let call = self.owner(value, *revision)?;
-                        if let Some(before) = written.insert(value.clone(), *revision)
+                        let call = self.call_that_wrote(value, *revision)?;
+                        if let Some(before) = revision_by_value.insert(value.clone(), *revision)
                             && before != *revision
                         {
                             return Err(format!(
@@ -343,21 +379,22 @@ impl History {
                         }
                     }
                     None if acknowledged.contains(revision) => {}
-                    None => *orphans.entry(&change.key).or_default() += 1,
+                    None => *unacknowledged_deletes.entry(&change.key).or_default() += 1,
                 }
             }
         }
         // Deletions do not name their call. Those without an acknowledgement
         // cannot outnumber the unanswered calls that requested them.
-        for (key, count) in orphans {
-            let asked = self.calls.iter().filter(|call| {
+        for (key, count) in unacknowledged_deletes {
+            let deletes_key = |write: &Write| matches!(write, Write::Delete(k) if **k == *key);
+            let may_have_deleted_key = |call: &&Call| {
+                let Operation::Write(txn) = &call.operation else { return false };
                 let is_unanswered = matches!(call.outcome, None | Some(Outcome::Unknown));
-                let deletes = |write: &Write| matches!(write, Write::Delete(k) if **k == *key);
-                is_unanswered && matches!(&call.operation, Operation::Write(txn) if txn.writes.iter().any(deletes))
-            });
-            let asked = asked.count();
-            if count > asked {
-                return Err(format!("{key} was deleted {count} times, {asked} asked for it"));
+                is_unanswered && txn.writes.iter().any(deletes_key)
+            };
+            let requests = self.calls.iter().filter(may_have_deleted_key).count();
+            if count > requests {
+                return Err(format!("{key} was deleted {count} times, {requests} asked for it"));
             }
         }
         Ok(())
@@ -365,16 +402,16 @@ impl History {
 
     /// Returns the call that wrote `value`, if it may have taken effect at
     /// `revision`.
-    fn owner(&self, value: &[u8], revision: u64) -> Result<usize, String> {
+    fn call_that_wrote(&self, value: &[u8], revision: u64) -> Result<usize, String> {
         let number: usize = (std::str::from_utf8(value).ok())
             .and_then(|text| text.parse().ok())
             .ok_or_else(|| format!("revision {revision} holds {value:?}, which nobody wrote"))?;
         let call = self.calls.get(number).ok_or_else(|| format!("there is no call {number}"))?;
-        let may = match &call.outcome {
+        let is_possible = match &call.outcome {
             Some(Outcome::Written { revision: written, changed }) => {
                 *changed && *written == revision
             }
-            Some(Outcome::Unknown) | None => revision > call.known,
+            Some(Outcome::Unknown) | None => revision > call.known_revision,
             Some(
                 Outcome::Conflict { .. }
                 | Outcome::Refused
@@ -383,7 +420,7 @@ impl History {
                 | Outcome::Got(_),
             ) => false,
         };
-        if may {
+        if is_possible {
             Ok(number)
         } else {
             Err(format!("call {number} was told {:?}, it has written {revision}", call.outcome))
@@ -401,14 +438,14 @@ impl Change {
     }
 }
 
-fn key_of(compare: &Compare) -> Option<&str> {
+fn condition_key(compare: &Compare) -> Option<&str> {
     match compare {
         Compare::Absent(key) | Compare::Unchanged(key, _) | Compare::Present(key) => Some(key),
         Compare::Term(_) => None,
     }
 }
 
-fn holds(compare: &Compare, modified: Option<u64>) -> bool {
+fn is_condition_true(compare: &Compare, modified: Option<u64>) -> bool {
     match compare {
         Compare::Absent(_) => modified.is_none(),
         Compare::Present(_) => modified.is_some(),
@@ -421,10 +458,10 @@ fn holds(compare: &Compare, modified: Option<u64>) -> bool {
 type KeyHistory = Vec<(u64, Option<Vec<u8>>)>;
 
 /// The state at every revision.
-struct States(BTreeMap<String, KeyHistory>);
+struct StateHistory(BTreeMap<String, KeyHistory>);
 
-impl States {
-    fn of(changes: &BTreeMap<u64, Vec<Change>>) -> Self {
+impl StateHistory {
+    fn from_changes(changes: &BTreeMap<u64, Vec<Change>>) -> Self {
         let mut keys: BTreeMap<String, KeyHistory> = BTreeMap::new();
         for (revision, changes) in changes {
             for change in changes {
@@ -435,43 +472,46 @@ impl States {
         Self(keys)
     }
 
-    fn last(&self, key: &str, revision: u64) -> Option<&(u64, Option<Vec<u8>>)> {
+    fn last_change_up_to(&self, key: &str, revision: u64) -> Option<&(u64, Option<Vec<u8>>)> {
         let history = self.0.get(key)?;
-        history[..history.partition_point(|(at, _)| *at <= revision)].last()
+        history[..history.partition_point(|(changed_at, _)| *changed_at <= revision)].last()
     }
 
     /// Revision of the key's last write, if it exists at `revision`.
-    fn modified(&self, key: &str, revision: u64) -> Option<u64> {
-        self.last(key, revision).filter(|(_, value)| value.is_some()).map(|(at, _)| *at)
+    fn last_write_revision(&self, key: &str, revision: u64) -> Option<u64> {
+        self.last_change_up_to(key, revision)
+            .filter(|(_, value)| value.is_some())
+            .map(|(changed_at, _)| *changed_at)
     }
 
     /// Revisions of the key's last write, at `from` and after each later
     /// change.
-    fn since(&self, key: &str, from: u64) -> impl Iterator<Item = Option<u64>> {
+    fn key_states_since(&self, key: &str, from: u64) -> impl Iterator<Item = Option<u64>> {
         let history = self.0.get(key).map_or(&[][..], Vec::as_slice);
-        let later = &history[history.partition_point(|(at, _)| *at <= from)..];
-        std::iter::once(self.modified(key, from))
-            .chain(later.iter().map(|(at, value)| value.is_some().then_some(*at)))
+        let later = &history[history.partition_point(|(changed_at, _)| *changed_at <= from)..];
+        std::iter::once(self.last_write_revision(key, from))
+            .chain(later.iter().map(|(changed_at, value)| value.is_some().then_some(*changed_at)))
     }
 
     /// Whether the key was in this state at some revision from `from` on.
-    fn ever(&self, key: &str, modified: Option<u64>, from: u64) -> bool {
-        self.since(key, from).any(|was| was == modified)
+    fn had_state_since(&self, key: &str, modified: Option<u64>, from: u64) -> bool {
+        self.key_states_since(key, from).any(|state| state == modified)
     }
 
     /// Whether one of the conditions did not hold at some revision from `from` on.
-    fn ever_refused(&self, compares: &[Compare], from: u64) -> bool {
+    fn was_any_condition_false_since(&self, compares: &[Compare], from: u64) -> bool {
         compares.iter().any(|compare| {
-            key_of(compare).is_some_and(|key| self.since(key, from).any(|was| !holds(compare, was)))
+            let Some(key) = condition_key(compare) else { return false };
+            self.key_states_since(key, from).any(|state| !is_condition_true(compare, state))
         })
     }
 
     /// All live keys.
-    fn at(&self, revision: u64) -> Vec<(String, u64, Vec<u8>)> {
+    fn entries_at_revision(&self, revision: u64) -> Vec<(String, u64, Vec<u8>)> {
         (self.0.keys())
             .filter_map(|key| {
-                let (at, value) = self.last(key, revision)?;
-                Some((key.clone(), *at, value.clone()?))
+                let (changed_at, value) = self.last_change_up_to(key, revision)?;
+                Some((key.clone(), *changed_at, value.clone()?))
             })
             .collect()
     }

@@ -7,13 +7,13 @@ use bytes::Bytes;
 use super::*;
 use crate::types::{Draft, Entry, Key, Revision};
 
-fn put(key: &str, call: usize) -> Txn {
+fn put_txn(key: &str, call: usize) -> Txn {
     let bytes = Bytes::from(call.to_string());
     Txn::default()
         .write(Write::Put(Key::from(key), Draft { bytes, revision_at: None, encrypted: false }))
 }
 
-fn event(revision: u64, key: &str, call: usize) -> Event {
+fn put_event(revision: u64, key: &str, call: usize) -> Event {
     let entry = Entry {
         key: Key::from(key),
         value: Bytes::from(call.to_string()),
@@ -24,26 +24,27 @@ fn event(revision: u64, key: &str, call: usize) -> Event {
     Event { revision: Revision(revision), entry: Some(Arc::new(entry)), previous: None }
 }
 
-fn read(revision: u64, entries: &[(&str, u64, &str)]) -> Outcome {
-    let entry =
-        |(key, at, value): &(&str, u64, &str)| ((*key).to_owned(), *at, value.as_bytes().to_vec());
+fn read_outcome(revision: u64, entries: &[(&str, u64, &str)]) -> Outcome {
+    let entry = |(key, modified, value): &(&str, u64, &str)| {
+        ((*key).to_owned(), *modified, value.as_bytes().to_vec())
+    };
     Outcome::Read { revision, entries: entries.iter().map(entry).collect() }
 }
 
-/// Checks a history of two successive writes of one key, continued by `after`.
-fn written(after: impl FnOnce(&mut History)) -> Result<(), String> {
+/// Checks a history of two successive writes of one key, continued by `continue_history`.
+fn check_after_two_writes(continue_history: impl FnOnce(&mut History)) -> Result<(), String> {
     let mut history = History::default();
     for (revision, call) in [(1, 0), (2, 1)] {
-        assert_eq!(history.begin(Operation::Write(put("a", call))), call);
-        history.publish(&[event(revision, "a", call)]).unwrap();
+        assert_eq!(history.begin(Operation::Write(put_txn("a", call))), call);
+        history.publish(&[put_event(revision, "a", call)]).unwrap();
         history.complete(call, Outcome::Written { revision, changed: true });
     }
-    after(&mut history);
+    continue_history(&mut history);
     history.check()
 }
 
 /// Records one deletion that a number of callers report as theirs.
-fn delete_told_to(history: &mut History, callers: usize) {
+fn record_deletion_claimed_by(history: &mut History, callers: usize) {
     let delete = || Txn::default().write(Write::Delete(Key::from("a")));
     let calls: Vec<_> = (0..callers).map(|_| history.begin(Operation::Write(delete()))).collect();
     history.record(3, vec![Change { key: "a".into(), value: None }]).unwrap();
@@ -61,7 +62,7 @@ fn detects_non_linearizable_histories() {
             "a read of the newest state",
             |history| {
                 let call = history.begin(Operation::Read);
-                history.complete(call, read(2, &[("a", 2, "1")]));
+                history.complete(call, read_outcome(2, &[("a", 2, "1")]));
             },
             true,
         ),
@@ -69,7 +70,7 @@ fn detects_non_linearizable_histories() {
             "a stale read",
             |history| {
                 let call = history.begin(Operation::Read);
-                history.complete(call, read(1, &[("a", 1, "0")]));
+                history.complete(call, read_outcome(1, &[("a", 1, "0")]));
             },
             false,
         ),
@@ -77,23 +78,23 @@ fn detects_non_linearizable_histories() {
             "a read of a state that never existed",
             |history| {
                 let call = history.begin(Operation::Read);
-                history.complete(call, read(2, &[("a", 1, "0")]));
+                history.complete(call, read_outcome(2, &[("a", 1, "0")]));
             },
             false,
         ),
         (
             "an effect of an unanswered call",
             |history| {
-                history.begin(Operation::Write(put("b", 2)));
-                history.publish(&[event(3, "b", 2)]).unwrap();
+                history.begin(Operation::Write(put_txn("b", 2)));
+                history.publish(&[put_event(3, "b", 2)]).unwrap();
             },
             true,
         ),
-        ("a second effect", |history| history.publish(&[event(3, "a", 1)]).unwrap(), false),
+        ("a second effect", |history| history.publish(&[put_event(3, "a", 1)]).unwrap(), false),
         (
             "an acknowledged write that is missing",
             |history| {
-                let call = history.begin(Operation::Write(put("b", 2)));
+                let call = history.begin(Operation::Write(put_txn("b", 2)));
                 history.complete(call, Outcome::Written { revision: 3, changed: true });
             },
             false,
@@ -101,18 +102,22 @@ fn detects_non_linearizable_histories() {
         (
             "a conflict although the condition held",
             |history| {
-                let txn = put("a", 2).when(Compare::Unchanged(Key::from("a"), Revision(2)));
+                let txn = put_txn("a", 2).when(Compare::Unchanged(Key::from("a"), Revision(2)));
                 let call = history.begin(Operation::Write(txn));
                 history.complete(call, Outcome::Conflict { key: "a".into(), modified: Some(2) });
             },
             false,
         ),
-        ("a deletion reported by one call", |history| delete_told_to(history, 1), true),
-        ("a deletion reported by two calls", |history| delete_told_to(history, 2), false),
+        ("a deletion reported by one call", |history| record_deletion_claimed_by(history, 1), true),
+        (
+            "a deletion reported by two calls",
+            |history| record_deletion_claimed_by(history, 2),
+            false,
+        ),
         (
             "a justified refusal",
             |history| {
-                let txn = put("a", 2).when(Compare::Unchanged(Key::from("a"), Revision(1)));
+                let txn = put_txn("a", 2).when(Compare::Unchanged(Key::from("a"), Revision(1)));
                 let call = history.begin(Operation::Write(txn));
                 history.complete(call, Outcome::Refused);
             },
@@ -121,7 +126,7 @@ fn detects_non_linearizable_histories() {
         (
             "an unjustified refusal",
             |history| {
-                let txn = put("a", 2).when(Compare::Unchanged(Key::from("a"), Revision(2)));
+                let txn = put_txn("a", 2).when(Compare::Unchanged(Key::from("a"), Revision(2)));
                 let call = history.begin(Operation::Write(txn));
                 history.complete(call, Outcome::Refused);
             },
@@ -160,9 +165,9 @@ fn detects_non_linearizable_histories() {
             false,
         ),
     ];
-    for (name, after, expected) in cases {
-        let found = written(after);
-        assert_eq!(found.is_ok(), expected, "{name}: {found:?}");
+    for (name, continue_history, is_valid) in cases {
+        let verdict = check_after_two_writes(continue_history);
+        assert_eq!(verdict.is_ok(), is_valid, "{name}: {verdict:?}");
     }
 }
 
@@ -177,8 +182,8 @@ fn watches_report_every_change_once_and_in_order() {
     for (revision, change) in all.clone() {
         history.record(revision, vec![change]).unwrap();
     }
-    let check = |prefix, after, to, told: &[(u64, Change)]| {
-        history.check_watch(prefix, after, to, told).is_ok()
+    let check = |prefix, after, to, received: &[(u64, Change)]| {
+        history.check_watch(prefix, after, to, received).is_ok()
     };
     assert!(check("", 2, 9, &all));
     assert!(check("a", 0, 5, &all[..1]), "of some keys, up to some revision");
@@ -193,8 +198,8 @@ fn watches_report_every_change_once_and_in_order() {
 #[test]
 fn missing_revisions_are_allowed_for_some_keys_only() {
     for (mut history, expected) in [(History::default(), false), (History::of_some_keys(), true)] {
-        history.begin(Operation::Write(put("a", 0)));
-        history.publish(&[event(2, "a", 0)]).unwrap();
+        history.begin(Operation::Write(put_txn("a", 0)));
+        history.publish(&[put_event(2, "a", 0)]).unwrap();
         assert_eq!(history.check().is_ok(), expected);
     }
 }
@@ -202,7 +207,7 @@ fn missing_revisions_are_allowed_for_some_keys_only() {
 #[test]
 fn members_must_publish_the_same_events() {
     let mut history = History::default();
-    history.publish(&[event(1, "a", 0), event(1, "b", 0)]).unwrap();
-    history.publish(&[event(1, "a", 0), event(1, "b", 0)]).unwrap();
-    assert!(history.publish(&[event(1, "a", 0)]).is_err());
+    history.publish(&[put_event(1, "a", 0), put_event(1, "b", 0)]).unwrap();
+    history.publish(&[put_event(1, "a", 0), put_event(1, "b", 0)]).unwrap();
+    assert!(history.publish(&[put_event(1, "a", 0)]).is_err());
 }

@@ -21,11 +21,17 @@ impl IdSet {
         if self.contains(number) {
             return;
         }
-        let last = number.checked_add(1).and_then(|next| self.0.remove(&next)).unwrap_or(number);
+        // If a range begins right after `number`, remove it, because it joins the new range.
+        let next_range_last = number.checked_add(1).and_then(|next| self.0.remove(&next));
+        let last = next_range_last.unwrap_or(number);
+
+        // Extend the previous range if it ends right before `number`. Otherwise add a range.
         match self.0.range_mut(..number).next_back() {
-            Some((_, before)) if *before + 1 == number => *before = last,
+            Some((_, previous_last)) if *previous_last + 1 == number => *previous_last = last,
             _ => drop(self.0.insert(number, last)),
         }
+
+        // If there are too many ranges, merge the two lowest ranges.
         if self.0.len() > MAX_RANGES
             && let (Some((first, _)), Some((_, last))) = (self.0.pop_first(), self.0.pop_first())
         {

@@ -14,53 +14,67 @@ use std::collections::VecDeque;
 
 use crate::log::Position;
 
-/// Number of positions remembered within the bytes that are kept.
-const MARKS: u64 = 16;
+/// The number of cut points that are remembered within the amount of log that is kept.
+const CUT_POINTS_IN_KEPT_LOG: u64 = 16;
 
-/// Positions of the log, and bytes applied up to them.
+/// A position at which the log can be truncated.
+#[derive(Debug, Clone, Copy)]
+struct CutPoint {
+    position: Position,
+    /// The total size of the entries that were applied up to `position`.
+    applied_bytes: u64,
+}
+
+/// Tracks the size of the applied log, in order to choose where the log is truncated.
 #[derive(Debug)]
 pub(super) struct LogRetention {
-    /// Maximum bytes to keep.
-    bytes: u64,
-    /// Oldest first.
-    marks: VecDeque<(Position, u64)>,
-    /// Position up to which the log has been applied.
-    end: (Position, u64),
+    /// The maximum bytes of log that are kept before a checkpoint.
+    max_kept_bytes: u64,
+    /// The positions at which the log can be truncated, oldest first.
+    cut_points: VecDeque<CutPoint>,
+    /// The position of the last applied entry.
+    last_applied: CutPoint,
 }
 
 impl LogRetention {
-    /// Keeps nothing before `applied`.
-    pub(super) fn new(bytes: u64, applied: Position) -> Self {
-        let end = (applied, 0);
-        Self { bytes, marks: VecDeque::from([end]), end }
+    /// Starts to track the log after `applied`. No entries before that position will be kept.
+    pub(super) fn new(max_kept_bytes: u64, applied: Position) -> Self {
+        let last_applied = CutPoint { position: applied, applied_bytes: 0 };
+        Self { max_kept_bytes, cut_points: VecDeque::from([last_applied]), last_applied }
     }
 
-    /// Notes an applied entry.
-    pub(super) fn note(&mut self, position: Position, bytes: u64) {
-        self.end = (position, self.end.1 + bytes);
-        let last = self.marks.back().map_or(0, |mark| mark.1);
-        if self.end.1 - last >= (self.bytes / MARKS).max(1) {
-            self.marks.push_back(self.end);
+    /// Records that the log entry at `position`, whose size is `bytes`, has been applied.
+    pub(super) fn record_applied_entry(&mut self, position: Position, bytes: u64) {
+        let applied_bytes = self.last_applied.applied_bytes + bytes;
+        self.last_applied = CutPoint { position, applied_bytes };
+
+        let bytes_at_last_point = self.cut_points.back().map_or(0, |point| point.applied_bytes);
+        let min_distance = (self.max_kept_bytes / CUT_POINTS_IN_KEPT_LOG).max(1);
+        if applied_bytes - bytes_at_last_point >= min_distance {
+            self.cut_points.push_back(self.last_applied);
         }
     }
 
-    /// Starts over after `position`, where the log now begins.
+    /// Forgets all tracked entries, because the log now begins after `position`.
     pub(super) fn restart(&mut self, position: Position) {
-        *self = Self::new(self.bytes, position);
+        *self = Self::new(self.max_kept_bytes, position);
     }
 
-    /// Position at which to cut a log whose entries up to `covered` are saved.
-    pub(super) fn cut(&mut self, covered: Position) -> Position {
-        let after = self.marks.iter().find(|mark| mark.0.index >= covered.index);
-        let upto = after.map_or(self.end.1, |mark| mark.1);
-        let kept = |mark: &(Position, u64)| upto - mark.1 <= self.bytes;
-        let before = |mark: &&(Position, u64)| mark.0.index <= covered.index;
-        let Some((cut, _)) = self.marks.iter().filter(before).find(|mark| kept(mark)).copied()
-        else {
-            return covered;
-        };
-        self.marks.retain(|mark| mark.0.index >= cut.index);
-        cut
+    /// Returns the position at which to truncate the log, if a checkpoint includes all entries
+    /// up to `covered`. The cut points before the returned position are forgotten.
+    pub(super) fn choose_truncation_position(&mut self, covered: Position) -> Position {
+        // The bytes up to `covered` are not known exactly, so round up to the next cut point.
+        let next_point = self.cut_points.iter().find(|point| point.position.index >= covered.index);
+        let covered_bytes = next_point.unwrap_or(&self.last_applied).applied_bytes;
+
+        // Keep as many entries as the limit allows.
+        let oldest_within_limit = self.cut_points.iter().find(|point| {
+            point.position.index <= covered.index
+                && covered_bytes - point.applied_bytes <= self.max_kept_bytes
+        });
+        let Some(&CutPoint { position, .. }) = oldest_within_limit else { return covered };
+        self.cut_points.retain(|point| point.position.index >= position.index);
+        position
     }
 }
 
@@ -68,14 +82,14 @@ impl LogRetention {
 mod tests {
     use super::*;
 
-    fn at(index: u64) -> Position {
+    fn position_at(index: u64) -> Position {
         Position { index, term: 2 }
     }
 
     /// Entries 11 to 100 of ten bytes each.
-    fn applied(bytes: u64) -> LogRetention {
-        let mut retention = LogRetention::new(bytes, at(10));
-        (11..=100).for_each(|index| retention.note(at(index), 10));
+    fn retention_after_applying_entries(bytes: u64) -> LogRetention {
+        let mut retention = LogRetention::new(bytes, position_at(10));
+        (11..=100).for_each(|index| retention.record_applied_entry(position_at(index), 10));
         retention
     }
 
@@ -92,21 +106,23 @@ mod tests {
             ("between two marks", 640, 100, 38),
         ];
         for (name, bytes, covered, expected) in cases {
-            let cut = applied(bytes).cut(at(covered));
-            assert_eq!(cut, at(expected), "{name}");
+            let cut = retention_after_applying_entries(bytes)
+                .choose_truncation_position(position_at(covered));
+            assert_eq!(cut, position_at(expected), "{name}");
             assert!((covered - cut.index) * 10 <= bytes.max(10), "{name}: no more than allowed");
         }
     }
 
     #[test]
     fn forgets_old_positions() {
-        let mut retention = applied(100);
-        assert_eq!(retention.cut(at(60)), at(50));
-        assert_eq!(retention.cut(at(60)), at(50), "again");
-        assert_eq!(retention.marks.front().map(|mark| mark.0), Some(at(50)));
-        retention.restart(at(500));
-        retention.note(at(501), 10);
-        assert_eq!(retention.cut(at(501)), at(500));
-        assert!(retention.marks.len() <= 2);
+        let mut retention = retention_after_applying_entries(100);
+        assert_eq!(retention.choose_truncation_position(position_at(60)), position_at(50));
+        assert_eq!(retention.choose_truncation_position(position_at(60)), position_at(50), "again");
+        let oldest_point = retention.cut_points.front();
+        assert_eq!(oldest_point.map(|point| point.position), Some(position_at(50)));
+        retention.restart(position_at(500));
+        retention.record_applied_entry(position_at(501), 10);
+        assert_eq!(retention.choose_truncation_position(position_at(501)), position_at(500));
+        assert!(retention.cut_points.len() <= 2);
     }
 }

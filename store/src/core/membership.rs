@@ -18,40 +18,41 @@ use std::sync::Arc;
 
 use raft::eraftpb::{ConfChangeType, ConfChangeV2, Entry, MessageType};
 
-use super::{Core, Done, Ticket, fatal, is_from_leader};
+use super::{Core, RequestOutcome, Ticket, fatal_log_error, is_from_leader};
 use crate::log::{LogStore, Position};
 use crate::members::{Change, MAX_VOTERS, Members, Proposal, Refusal};
 use crate::messages::peer::PeerMessage;
 #[cfg(test)]
-use crate::sim::planted::{Bug, is_planted};
+use crate::sim::planted::{PlantedBug, is_planted};
 use crate::stats::Follower;
 use crate::types::StoreError;
 
 /// Log entries by which a learner that counts as caught up may be behind.
-const CAUGHT_UP: u64 = 64;
+const MAX_CAUGHT_UP_LAG: u64 = 64;
 
 /// Ticks between two changes that a member makes by itself.
-const OWN_CHANGE_TICKS: u64 = 10;
+const AUTOMATIC_CHANGE_INTERVAL_TICKS: u64 = 10;
 
 /// Ticks between two questions of a member without a leader whether it was removed.
-const QUERY_TICKS: u64 = 30;
+const MEMBERSHIP_QUERY_INTERVAL_TICKS: u64 = 30;
 
 impl<L: LogStore> Core<L> {
     /// Whether a member is this leader or one of its living followers.
-    fn is_alive(&self, id: u64) -> bool {
-        id == self.member || self.followers().iter().any(|other| other.id == id && other.is_alive)
+    fn is_member_alive(&self, id: u64) -> bool {
+        id == self.member
+            || self.followers().iter().any(|follower| follower.id == id && follower.is_alive)
     }
 
     /// Whether a follower is alive and has nearly all of the log.
     fn is_caught_up(&self, follower: &Follower) -> bool {
-        follower.is_alive && follower.matched + CAUGHT_UP >= self.node.log().last_index()
+        follower.is_alive && follower.matched + MAX_CAUGHT_UP_LAG >= self.node.log().last_index()
     }
 
     /// Refuses a change of voters after which no majority would be alive.
-    fn check_quorum(&self, plan: &ConfChangeV2) -> Result<(), Refusal> {
-        let before = &self.members().voters;
-        let mut voters: BTreeSet<u64> = before.iter().copied().collect();
-        for step in plan.get_changes() {
+    fn check_quorum_after_change(&self, conf_change: &ConfChangeV2) -> Result<(), Refusal> {
+        let current_voters = &self.members().voters;
+        let mut voters: BTreeSet<u64> = current_voters.iter().copied().collect();
+        for step in conf_change.get_changes() {
             match step.get_change_type() {
                 ConfChangeType::AddNode => voters.insert(step.node_id),
                 ConfChangeType::RemoveNode | ConfChangeType::AddLearnerNode => {
@@ -59,28 +60,32 @@ impl<L: LogStore> Core<L> {
                 }
             };
         }
-        let silent: Vec<_> = voters.iter().filter(|id| !self.is_alive(**id)).collect();
-        let living = voters.len() - silent.len();
-        if living * 2 > voters.len() || voters.iter().eq(before) {
+        let dead_voters: Vec<_> = voters.iter().filter(|id| !self.is_member_alive(**id)).collect();
+        let alive_count = voters.len() - dead_voters.len();
+        if alive_count * 2 > voters.len() || voters.iter().eq(current_voters) {
             return Ok(());
         }
-        let names: Vec<_> = silent.iter().map(ToString::to_string).collect();
+        let dead_ids: Vec<_> = dead_voters.iter().map(ToString::to_string).collect();
         // A new leader has not heard from all members yet.
         Err(Refusal::transient(format!(
-            "only {living} of {} voters would live, which is no majority; \
+            "only {alive_count} of {} voters would live, which is no majority; \
              first start member {}, or remove it",
             voters.len(),
-            names.join(" and ")
+            dead_ids.join(" and ")
         )))
     }
 
     /// Finds a learner that was added for `address` and never connected: the
     /// response to its join request was lost, and it asks again.
-    fn unjoined_learner(&self, address: &str) -> Option<u64> {
-        let (id, _) = self.members().contacts.iter().find(|(_, known)| known.address == address)?;
-        let waits = |other: &Follower| other.id == *id && other.matched == 0;
-        let learner = self.members().learners.contains(id);
-        (learner && self.followers().iter().any(waits)).then_some(*id)
+    fn find_unconnected_learner(&self, address: &str) -> Option<u64> {
+        let contacts = &self.members().contacts;
+        let (&id, _) = contacts.iter().find(|(_, contact)| contact.address == address)?;
+        if !self.members().learners.contains(&id) {
+            return None;
+        }
+        let has_no_entries =
+            self.followers().iter().any(|follower| follower.id == id && follower.matched == 0);
+        has_no_entries.then_some(id)
     }
 
     /// Proposes an encoded change, from this leader or another member.
@@ -89,14 +94,17 @@ impl<L: LogStore> Core<L> {
             Proposal::decode(data).map_err(|error| error.to_string())?;
 
         // A leader does not remove itself. It hands over, and the client asks its successor.
-        if change == (Change::Remove { id: self.member })
-            || matches!(change, Change::Promote { replaces: Some(id), .. } if id == self.member)
-        {
-            self.check_quorum(&self.members().plan(change)?.1)?;
-            let successor = self.successor();
+        let removes_leader = match change {
+            Change::Remove { id } | Change::Promote { replaces: Some(id), .. } => id == self.member,
+            _ => false,
+        };
+        if removes_leader {
+            let (_, conf_change) = self.members().plan_change(change)?;
+            self.check_quorum_after_change(&conf_change)?;
+            let successor = self.best_successor();
             let successor =
                 successor.ok_or("no other voter is up to date to take over".to_owned())?;
-            self.node.transfer_to(successor);
+            self.node.transfer_leadership_to(successor);
             let leader = self.member;
             return Err(Refusal::transient(format!(
                 "member {leader} leads and hands over to member {successor}"
@@ -105,62 +113,70 @@ impl<L: LogStore> Core<L> {
 
         // A repeated join first removes the learner of the attempt that failed.
         if let Change::AddLearner { contact, .. } = &change
-            && let Some(id) = self.unjoined_learner(&contact.address)
+            && let Some(id) = self.find_unconnected_learner(&contact.address)
         {
-            self.change(None, Change::Remove { id });
+            self.propose_membership_change(None, Change::Remove { id });
             return Err(Refusal::transient(format!("member {id} never connected and is removed")));
         }
 
         // The change must be valid, and must leave a majority that is alive.
-        let (change, plan): (Change, ConfChangeV2) = self.applied.members.plan(change)?;
-        self.check_quorum(&plan)?;
+        let (change, conf_change): (Change, ConfChangeV2) =
+            self.applied.members.plan_change(change)?;
+        self.check_quorum_after_change(&conf_change)?;
         if let Change::Promote { id, .. } = change
-            && !self.is_alive(id)
+            && !self.is_member_alive(id)
         {
             return Err(Refusal::transient(format!("member {id} does not answer; start it first")));
         }
         self.node
-            .propose_change(&Proposal { origin, seq, change }, &plan)
+            .propose_change(&Proposal { origin, seq, change }, &conf_change)
             .map_err(|dropped| Refusal::transient(dropped.to_string()))
     }
 
     /// The living voter that can take over soonest.
-    fn successor(&self) -> Option<u64> {
+    fn best_successor(&self) -> Option<u64> {
         let mut candidates = self.followers();
-        candidates.retain(|other| other.is_alive && self.members().voters.contains(&other.id));
-        // On a quiet cluster, a voter that has just stopped is as far as the others.
-        let rank = |other: &&Follower| {
-            let heard = self.peers.get(&other.id).map(|heard| heard.tick);
-            (heard.filter(|_| self.is_caught_up(other)), other.matched)
+        candidates
+            .retain(|follower| follower.is_alive && self.members().voters.contains(&follower.id));
+        // Among the voters that have caught up, prefer the voter that responded most recently.
+        // On an idle cluster, a voter that has just stopped has as many entries as the others.
+        let rank = |follower: &&Follower| {
+            let last_contact_tick = self.peers.get(&follower.id).map(|contact| contact.tick);
+            let tick_if_caught_up = last_contact_tick.filter(|_| self.is_caught_up(follower));
+            (tick_if_caught_up, follower.matched)
         };
         candidates.iter().max_by_key(rank).map(|successor| successor.id)
     }
 
     /// Transfers the leadership, if this member leads and another one can. Returns
     /// whether a transfer has begun.
-    pub(crate) fn hand_over(&mut self) -> bool {
-        let successor = self.successor().filter(|_| self.node.is_raft_leader());
-        successor.inspect(|successor| self.node.transfer_to(*successor)).is_some()
+    pub(crate) fn hand_over_leadership(&mut self) -> bool {
+        let Some(successor) = self.best_successor() else { return false };
+        if !self.node.is_raft_leader() {
+            return false;
+        }
+        self.node.transfer_leadership_to(successor);
+        true
     }
 
     /// Applies a committed change.
     pub(super) fn apply_change(
         &mut self,
         entry: &Entry,
-        answers: &mut Vec<(Ticket, Result<Done, StoreError>)>,
+        answers: &mut Vec<(Ticket, Result<RequestOutcome, StoreError>)>,
     ) -> Result<(), StoreError> {
-        let changed = self.node.change_members(entry).map_err(fatal)?;
+        let changed = self.node.apply_membership_change(entry).map_err(fatal_log_error)?;
         self.applied.members = Arc::new(changed.members);
         if let Some(Proposal { origin, seq, change }) = changed.proposal {
             let answer = match changed.refused {
-                None => Ok(Done::Changed(change.member())),
+                None => Ok(RequestOutcome::Changed(change.member_id())),
                 Some(refusal) => Err(StoreError::from(refusal)),
             };
             match &answer {
                 Ok(_) => tracing::info!(?change, "the group has changed"),
                 Err(why) => tracing::info!(?change, %why, "the group has not changed"),
             }
-            for ticket in self.proposals.committed(origin, seq) {
+            for ticket in self.proposals.take_committed(origin, seq) {
                 answers.push((ticket, answer.clone()));
             }
         }
@@ -171,8 +187,11 @@ impl<L: LogStore> Core<L> {
     /// Asks the others whether this member still belongs to the group, whenever
     /// it has not heard from a leader for a while.
     pub(super) fn query_membership(&mut self) {
-        let silent = self.ticks - self.leader_heard_at;
-        if self.leadership.is_leader || silent == 0 || !silent.is_multiple_of(QUERY_TICKS) {
+        let ticks_without_leader = self.ticks - self.leader_heard_at;
+        if self.leadership.is_leader
+            || ticks_without_leader == 0
+            || !ticks_without_leader.is_multiple_of(MEMBERSHIP_QUERY_INTERVAL_TICKS)
+        {
             return;
         }
         let others = self.members().ids().into_iter().filter(|id| *id != self.member);
@@ -185,7 +204,8 @@ impl<L: LogStore> Core<L> {
         let removed = self.members().has_removed(from);
         #[cfg(test)]
         let removed = removed
-            || is_planted(Bug::ReportLearnersRemoved) && !self.members().voters.contains(&from);
+            || is_planted(PlantedBug::ReportLearnersRemoved)
+                && !self.members().voters.contains(&from);
         if removed {
             let position = self.applied.position;
             self.outbox.push((from, PeerMessage::Removed { position }));
@@ -206,16 +226,16 @@ impl<L: LogStore> Core<L> {
     /// given a vote. Only it could have done so, and it applies such a change before it takes
     /// another message. So its store is an earlier copy. Raft cannot see that: the copy has elected
     /// itself, and has used the terms and indexes of the real log for other entries.
-    pub(super) fn is_unknown_voter(&self, from: u64, kind: MessageType) -> bool {
+    pub(super) fn is_from_unknown_voter(&self, from: u64, kind: MessageType) -> bool {
         #[cfg(test)]
-        if is_planted(Bug::FollowUnknownVoters) {
+        if is_planted(PlantedBug::FollowUnknownVoters) {
             return false;
         }
         let members = self.members();
-        let campaigns =
+        let is_vote_request =
             matches!(kind, MessageType::MsgRequestPreVote | MessageType::MsgRequestVote);
         let is_sole_voter = members.is_single() && members.voters == [self.member];
-        is_sole_voter && (is_from_leader(kind) || campaigns) && !members.has_removed(from)
+        is_sole_voter && (is_from_leader(kind) || is_vote_request) && !members.has_removed(from)
     }
 
     pub(crate) fn members(&self) -> &Arc<Members> {
@@ -223,7 +243,7 @@ impl<L: LogStore> Core<L> {
     }
 
     /// The change that this member should make by itself, if any.
-    fn own_change(&self) -> Option<Change> {
+    fn plan_automatic_change(&self) -> Option<Change> {
         let members = self.members();
         if members.is_joint() || self.leadership.leader.is_none() {
             return None;
@@ -231,10 +251,10 @@ impl<L: LogStore> Core<L> {
         if let Some(contact) = &self.contact
             && members.contains(self.member)
         {
-            let known = members.contacts.get(&self.member);
-            let promote = known.is_some_and(|known| known.promote);
+            let published = members.contacts.get(&self.member);
+            let promote = published.is_some_and(|published| published.promote);
             let contact = crate::members::Contact { promote, ..contact.clone() };
-            if known != Some(&contact) {
+            if published != Some(&contact) {
                 return Some(Change::Contact { id: self.member, contact });
             }
         }
@@ -243,26 +263,29 @@ impl<L: LogStore> Core<L> {
         }
         self.followers().into_iter().find_map(|follower| {
             let id = follower.id;
-            let wanted = members.learners.contains(&id)
+            let awaits_promotion = members.learners.contains(&id)
                 && members.contacts.get(&id).is_some_and(|contact| contact.promote);
-            (wanted && self.is_caught_up(&follower))
+            (awaits_promotion && self.is_caught_up(&follower))
                 .then_some(Change::Promote { id, replaces: None })
         })
     }
 
     /// Whether the next tick should propose a change.
-    pub(super) fn has_own_change(&self) -> bool {
-        self.own_change().is_some()
+    pub(super) fn has_automatic_change(&self) -> bool {
+        self.plan_automatic_change().is_some()
     }
 
     /// Proposes the change that this member should make by itself.
-    pub(super) fn propose_own_change(&mut self) {
-        if self.own_change_at.is_some_and(|at| self.ticks < at + OWN_CHANGE_TICKS) {
+    pub(super) fn propose_automatic_change(&mut self) {
+        if self
+            .own_change_at
+            .is_some_and(|proposed_at| self.ticks < proposed_at + AUTOMATIC_CHANGE_INTERVAL_TICKS)
+        {
             return;
         }
-        if let Some(change) = self.own_change() {
+        if let Some(change) = self.plan_automatic_change() {
             self.own_change_at = Some(self.ticks);
-            self.change(None, change);
+            self.propose_membership_change(None, change);
         }
     }
 }

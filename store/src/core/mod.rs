@@ -30,11 +30,13 @@
 //! process.
 
 mod id_set;
+mod leadership;
 mod liveness;
 mod log_retention;
 mod membership;
 mod proposals;
 mod reads;
+mod ready;
 mod rewrite;
 pub(crate) mod snapshots;
 #[cfg(test)]
@@ -46,15 +48,14 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use raft::eraftpb::{Entry, EntryType, HardState, Message, MessageType};
+use raft::eraftpb::{Entry, EntryType, Message, MessageType};
 
 use crate::checkpointer::Checkpointer;
 use crate::encryption::Cipher;
 use crate::log::{LogError, LogStore, Position};
 use crate::members::{Contact, Members};
 use crate::messages::peer::{PeerMessage, is_sent_to_peers};
-use crate::raft_node::{RaftNode, ReadyHandler, ReadyOutput};
-use crate::state::{Meta, encode_meta};
+use crate::raft_node::{RaftNode, ReadyOutput};
 use crate::state_machine::StateMachine;
 use crate::types::{Committed, Event, Leadership, StoreError};
 use crate::view::{Applied, Shared, Snapshot};
@@ -64,20 +65,19 @@ use log_retention::LogRetention;
 use proposals::Proposals;
 use reads::Reads;
 use snapshots::{IncomingSnapshot, OutgoingSnapshots, ReceivedSnapshot};
-use timing::{Timing, ticks_of};
+use timing::Timing;
 
 pub(crate) const TICK: Duration = Duration::from_millis(100);
-
-/// Election time-outs without a leader after which requests fail at once.
-/// Clients may find a leader through another member.
-const LEADERLESS_TIMEOUTS: u64 = 3;
 
 /// Identifies a request until it is answered.
 pub(crate) type Ticket = u64;
 
-/// Result of a successful request.
+/// A request's ticket, together with the result that the client will receive.
+type Answer = (Ticket, Result<RequestOutcome, StoreError>);
+
+/// The result of a successful request.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) enum Done {
+pub(crate) enum RequestOutcome {
     /// The transaction is durable and applied.
     Committed(Committed),
     /// The published state holds everything acknowledged before the request.
@@ -99,7 +99,7 @@ pub(crate) trait Effects {
     fn send(&mut self, to: u64, message: PeerMessage);
 
     /// Answers a request. Each gets one answer.
-    fn answer(&mut self, ticket: Ticket, result: Result<Done, StoreError>);
+    fn answer(&mut self, ticket: Ticket, result: Result<RequestOutcome, StoreError>);
 }
 
 pub(crate) struct CoreParts<L> {
@@ -129,48 +129,72 @@ pub(crate) struct CoreParts<L> {
 
 /// A member of the group.
 pub(crate) struct Core<L: LogStore> {
+    /// The id of this member.
     member: u64,
+    /// The Raft protocol, together with the log.
     node: RaftNode<L>,
+    /// The data that results from the applied log entries.
     machine: StateMachine,
+    /// The position of the last applied log entry, and the group's members at that position.
     applied: Applied,
+    /// Saves the applied data to disk in the background.
     checkpointer: Box<dyn Checkpointer>,
+    /// Decides how much of the log is kept for slow followers.
     retention: LogRetention,
+    /// Encrypts and decrypts the values of log entries and snapshots.
     cipher: Arc<Cipher>,
+    /// The state that readers and watches see.
     shared: Arc<Shared>,
+    /// The address and name of this member, if it has peers.
     contact: Option<Contact>,
-    /// Ticks since the start.
+
+    /// The core's clock: the number of ticks since the start.
     ticks: u64,
+    /// Adapts the election timeout to slow disks and peers.
     timing: Timing,
-    /// Elections that this member has seen since the last working term.
-    elections: u64,
-    /// See [`CoreParts::timeout_ticks`].
+    /// The number of elections since this member last applied an entry of the current term.
+    recent_elections: u64,
+    /// The configured timeout of a request, in ticks.
     timeout_ticks: u64,
+
+    /// This member's writes and membership changes that are not applied yet.
     proposals: Proposals,
+    /// This member's reads that are not answered yet.
     reads: Reads,
-    outgoing: OutgoingSnapshots,
-    incoming: Option<IncomingSnapshot>,
-    received: Option<ReceivedSnapshot>,
+
+    /// The snapshots that this member, as the leader, has offered to its followers.
+    outgoing_snapshots: OutgoingSnapshots,
+    /// The snapshot that this member is downloading from the leader.
+    incoming_snapshot: Option<IncomingSnapshot>,
+    /// A completely downloaded snapshot that is not installed yet.
+    received_snapshot: Option<ReceivedSnapshot>,
+
+    /// The term and the leader that were last published.
     leadership: Leadership,
-    /// Tick since which there is no leader.
+    /// The tick since which this member knows no leader, or `None` if it knows one.
     leaderless_since: Option<u64>,
-    /// Tick of the last message from a leader.
+    /// The tick at which the last message from a leader arrived.
     leader_heard_at: u64,
-    /// The last sign of life of each other member.
+    /// The last contact with each other member, by id.
     peers: BTreeMap<u64, LastContact>,
-    /// This member was removed from the group; it or another member has applied
-    /// that change.
+
+    /// Whether this member or another member has applied this member's removal from the group.
     removed: bool,
-    /// A leader's evidence that the log has lost entries; the next turn fails with it.
+    /// An error that is set if a peer's message shows that this member's data is unusable, for
+    /// example because its log has lost entries. The next turn fails with this error.
     damage: Option<StoreError>,
-    /// The voter whose message has shown this sole voter to be an earlier copy.
+    /// The id of a peer whose message has proved that this member's store is an outdated copy.
+    /// In that copy, this member is still the only voter.
     pub(crate) outdated_by: Option<u64>,
-    /// Tick of the last change of the group that this member proposed by
-    /// itself.
+    /// The tick at which this member last proposed a membership change without a client's request.
     own_change_at: Option<u64>,
-    /// Requests to rewrite the files, with the position that was applied at their time.
+    /// The open requests to rewrite the files, each with the position applied when it arrived.
     rewrites: Vec<(Ticket, Position)>,
+
+    /// The messages that the next turn sends, each with the id of its receiver.
     outbox: Vec<(u64, PeerMessage)>,
-    answers: Vec<(Ticket, Result<Done, StoreError>)>,
+    /// The answers that the next turn delivers to clients.
+    answers: Vec<Answer>,
 }
 
 impl<L: LogStore> Core<L> {
@@ -178,7 +202,7 @@ impl<L: LogStore> Core<L> {
     pub(crate) fn new(parts: CoreParts<L>) -> Result<Self, StoreError> {
         let CoreParts { member, log, applied, .. } = parts;
         let node = RaftNode::new(member, log, applied.position.index, &applied.members, parts.seed)
-            .map_err(fatal)?;
+            .map_err(fatal_log_error)?;
         let removed = applied.members.has_removed(member);
         Ok(Self {
             member,
@@ -192,13 +216,13 @@ impl<L: LogStore> Core<L> {
             contact: parts.contact,
             ticks: 0,
             timing: Timing::new(parts.election_timeout),
-            elections: 0,
+            recent_elections: 0,
             timeout_ticks: parts.timeout_ticks,
             proposals: Proposals::new(parts.run),
             reads: Reads::new(parts.run),
-            outgoing: OutgoingSnapshots::default(),
-            incoming: None,
-            received: None,
+            outgoing_snapshots: OutgoingSnapshots::default(),
+            incoming_snapshot: None,
+            received_snapshot: None,
             leadership: Leadership::default(),
             leaderless_since: Some(0),
             leader_heard_at: 0,
@@ -216,57 +240,33 @@ impl<L: LogStore> Core<L> {
     /// Applies the log, and campaigns if this member is the only voter. On
     /// return a group of one has a leader and has noted its address.
     pub(crate) fn start(&mut self, effects: &mut impl Effects) -> Result<(), StoreError> {
-        self.publish_log_end();
-        // Raft does not campaign while it has a change of members to apply.
+        // Apply the log first, because Raft starts no election while a committed membership
+        // change is not applied yet.
+        self.publish_last_log_position();
         self.turn(effects)?;
-        if self.applied.members.voters == [self.member] && self.applied.members.is_single() {
-            self.node.campaign().map_err(fatal)?;
+
+        // The only voter needs no other votes, so it does not wait for an election timeout.
+        let members: &Members = &self.applied.members;
+        if members.voters == [self.member] && members.is_single() {
+            self.node.campaign().map_err(fatal_log_error)?;
         }
         self.turn(effects)?;
-        self.propose_own_change();
+
+        // Tell the group if this member's address has changed.
+        self.propose_automatic_change();
         self.turn(effects)
     }
 
     /// Whether the core needs ticks. An idle group of one needs none.
     pub(crate) fn needs_ticks(&self) -> bool {
-        let rests = self.proposals.is_empty() && self.reads.is_empty() && !self.has_own_change();
-        !(self.is_alone() && self.leadership.is_leader && rests)
-    }
-
-    /// Whether there was no leader for so long that waiting for one is
-    /// pointless.
-    fn is_leaderless_too_long(&self) -> bool {
-        let patience = LEADERLESS_TIMEOUTS * self.election_timeout();
-        self.leaderless_since.is_some_and(|since| self.ticks >= since + patience)
-    }
-
-    /// The current election time-out, in ticks.
-    fn election_timeout(&self) -> u64 {
-        #[cfg(test)]
-        if crate::sim::planted::is_planted(crate::sim::planted::Bug::FixedTimeout) {
-            return ticks_of(timing::DEFAULT_ELECTION_TIMEOUT);
-        }
-        self.timing.timeout(self.ticks, self.failed_elections())
-    }
-
-    /// The tick at which a new request fails.
-    fn deadline(&self) -> u64 {
-        self.ticks + timing::request_timeout(self.timeout_ticks, self.election_timeout())
-    }
-
-    /// Number of elections before the present one that have not led to a committed entry. A
-    /// member without a quorum begins no term, so an outage of the others adds none.
-    fn failed_elections(&self) -> u64 {
-        self.elections.saturating_sub(1)
-    }
-
-    /// Whether this member has applied an entry of the present term, so that its election is over.
-    fn has_working_term(&self) -> bool {
-        self.applied.position.term == self.node.term()
+        let is_idle =
+            self.proposals.is_empty() && self.reads.is_empty() && !self.has_automatic_change();
+        let is_lone_leader = self.is_only_member() && self.leadership.is_leader;
+        !(is_lone_leader && is_idle)
     }
 
     /// Whether the group has no other member, not even a learner.
-    fn is_alone(&self) -> bool {
+    fn is_only_member(&self) -> bool {
         let members = self.members();
         members.is_single() && members.learners.is_empty()
     }
@@ -280,62 +280,70 @@ impl<L: LogStore> Core<L> {
         // Messages may be lost: repeat them, and fail the requests that have timed out.
         self.retry_proposals();
         self.retry_reads();
-        self.retry_snapshots();
+        self.retry_snapshot_transfers();
 
         // Keep the membership current.
-        self.propose_own_change();
+        self.propose_automatic_change();
         self.query_membership();
 
-        // Publish the followers' progress. Revisions age only while the group can write.
+        // Publish the followers' progress and the ages of the revisions.
         *self.shared.followers.lock() = self.followers();
-        let elapsed = self.timing.take_elapsed();
-        // A learner keeps its leader's name through any outage.
-        let is_led = self.leadership.leader.is_some()
-            && self.ticks < self.leader_heard_at + self.election_timeout();
-        if self.has_working_term() && (self.leadership.is_leader || is_led) {
-            self.shared
-                .ages
-                .lock()
-                .advance(elapsed * TICK.as_millis() as u64, self.machine.revision());
-        }
+        self.advance_revision_ages();
     }
 
     /// Takes a message from another member.
     pub(crate) fn step(&mut self, from: u64, message: PeerMessage) {
         match message {
-            PeerMessage::Raft(message) if !is_sent_to_peers(message.get_msg_type()) => {}
-            PeerMessage::Raft(message) if self.is_unknown_voter(from, message.get_msg_type()) => {
-                self.outdated_by = Some(from);
-                self.damage = Some(StoreError::Damaged(format!(
-                    "the store is an earlier copy, from before member {from} got its vote"
-                )));
-            }
-            PeerMessage::Raft(message) => {
-                self.note_message(from, &message);
-                if is_from_leader(message.get_msg_type()) {
-                    self.leader_heard_at = self.ticks;
-                }
-                if message.get_msg_type() == MessageType::MsgSnapshot {
-                    // Raft gets this message only after the snapshot's records have arrived.
-                    self.on_snapshot_offer(from, *message);
-                } else if let Err(damage) = self.node.check_heartbeat(&message) {
-                    self.damage = Some(damage);
-                } else {
-                    self.node.step(*message);
-                }
-            }
-            PeerMessage::Forward(forward) => self.on_forward(from, forward),
-            PeerMessage::Refused { seq, refusal } => self.fail_change(seq, refusal),
-            PeerMessage::Pull { position, after } => self.on_pull(from, position, after),
+            PeerMessage::Raft(message) => self.step_raft(from, *message),
+            PeerMessage::Forward(forward) => self.on_forwarded_proposal(from, forward),
+            PeerMessage::Refused { seq, refusal } => self.fail_membership_change(seq, refusal),
+            PeerMessage::Pull { position, after } => self.on_snapshot_pull(from, position, after),
             PeerMessage::Chunk { position, after, records, last } => {
-                self.on_chunk(from, position, after, records, last);
+                self.on_snapshot_chunk(from, position, after, records, last);
             }
             PeerMessage::MembershipQuery => self.on_membership_query(from),
             PeerMessage::Removed { position } => self.on_removed(from, position),
         }
     }
 
-    /// Does all work that is possible now.
+    /// Checks a message of the Raft protocol, and passes it to Raft.
+    fn step_raft(&mut self, from: u64, message: Message) {
+        // Ignore the message types that members never send to each other.
+        let message_type = message.get_msg_type();
+        if !is_sent_to_peers(message_type) {
+            return;
+        }
+
+        // If the sender is a voter that this member does not know, the local store is outdated.
+        if self.is_from_unknown_voter(from, message_type) {
+            self.outdated_by = Some(from);
+            self.damage = Some(StoreError::Damaged(format!(
+                "the store is an earlier copy, made before member {from} became a voter"
+            )));
+            return;
+        }
+
+        // Record that the sender is alive.
+        self.record_peer_contact(from, &message);
+        if is_from_leader(message_type) {
+            self.leader_heard_at = self.ticks;
+        }
+
+        // Raft gets a snapshot message only after the snapshot's data has been downloaded.
+        if message_type == MessageType::MsgSnapshot {
+            self.on_snapshot_offer(from, message);
+            return;
+        }
+
+        // Raft must not see a heartbeat that commits entries which this member has lost.
+        match self.node.check_heartbeat(&message) {
+            Ok(()) => self.node.step(message),
+            Err(damage) => self.damage = Some(damage),
+        }
+    }
+
+    /// Does all the work that is possible now: saves, replicates and applies log entries, and
+    /// answers clients. After an error, the core must not be used again.
     pub(crate) fn turn(&mut self, effects: &mut impl Effects) -> Result<(), StoreError> {
         if let Some(damage) = &self.damage {
             return Err(damage.clone());
@@ -344,27 +352,9 @@ impl<L: LogStore> Core<L> {
         // Save, replicate and apply. A new leader makes more work, because proposals are resent.
         loop {
             while self.node.has_ready() {
-                let mut context = ReadyContext {
-                    effects: &mut *effects,
-                    member: self.member,
-                    applied: &self.applied,
-                    machine: &self.machine,
-                    shared: &self.shared,
-                    checkpointer: &mut *self.checkpointer,
-                    outgoing: &mut self.outgoing,
-                    received: &mut self.received,
-                    ticks: self.ticks,
-                    timing: &mut self.timing,
-                    sync_began: Duration::ZERO,
-                    failed: Vec::new(),
-                };
-                let ready = self.node.handle_ready(&mut context).map_err(fatal)?;
-                let failed = context.failed;
-                self.publish_log_end();
-                self.apply_ready(ready, effects)?;
-                failed.into_iter().for_each(|id| self.node.snapshot_failed(id));
+                self.process_ready(effects)?;
             }
-            self.follow_leadership();
+            self.handle_leadership_change();
             if !self.node.has_ready() {
                 break;
             }
@@ -378,21 +368,16 @@ impl<L: LogStore> Core<L> {
             effects.answer(ticket, answer);
         }
 
-        // Start a checkpoint if one is due, and drop the log that a finished one covers.
-        let log_bytes = self.node.log().bytes();
-        let state_bytes = self.machine.bytes();
-        let covered = self.checkpointer.follow(state_bytes, log_bytes, self.applied.position)?;
-        if let Some(covered) = covered {
-            let kept = self.retention.cut(covered);
-            let cut = if self.is_alone() { covered } else { kept };
-            self.node.truncate(cut).map_err(fatal)?;
-            self.shared.counters.snapshot_index.store(covered.index, Ordering::Relaxed);
-        }
+        // Keep the files on disk small and up to date.
+        self.checkpoint_and_truncate_log()?;
         self.finish_rewrite(effects)?;
 
-        // Publish the metrics, and stop if the group has removed this member.
-        self.shared.counters.log_bytes.store(self.node.log().bytes(), Ordering::Relaxed);
-        self.shared.counters.election_ticks.store(self.election_timeout(), Ordering::Relaxed);
+        // Publish the metrics.
+        let counters = &self.shared.counters;
+        counters.log_bytes.store(self.node.log().size_bytes(), Ordering::Relaxed);
+        counters.election_ticks.store(self.election_timeout(), Ordering::Relaxed);
+
+        // Stop if the group has removed this member.
         if self.removed {
             // A closed log needs no repair, however often a service starts this member again.
             let _ = self.node.close();
@@ -404,11 +389,11 @@ impl<L: LogStore> Core<L> {
     /// Saves the state and closes the log cleanly.
     pub(crate) fn close(&mut self) -> Result<(), StoreError> {
         self.checkpointer.close()?;
-        self.node.close().map_err(fatal)
+        self.node.close().map_err(fatal_log_error)
     }
 
     /// Applies committed entries, publishes the new state and answers requests.
-    fn apply_ready(
+    fn apply_and_answer(
         &mut self,
         ready: ReadyOutput,
         effects: &mut impl Effects,
@@ -418,85 +403,118 @@ impl<L: LogStore> Core<L> {
             self.install_snapshot(position);
         }
 
-        // Apply the committed entries, publish the new state, and answer the writes.
+        // Apply the committed entries, and answer the writes.
         if !ready.committed.is_empty() {
-            let mut answers = Vec::new();
-            let mut events = Vec::new();
-            for entry in &ready.committed {
-                self.apply(entry, &mut answers, &mut events)?;
-                self.checkpointer.note(entry.data.len() as u64);
-                self.retention.note(self.applied.position, entry.data.len() as u64);
-            }
-            self.publish(events, effects.now(), false);
-            self.node.advance_apply(self.applied.position.index);
-            self.shared.counters.transactions.fetch_add(answers.len() as u64, Ordering::Relaxed);
-            // Answers follow the publication, so that clients read their own
-            // writes.
-            for (ticket, answer) in answers {
-                effects.answer(ticket, answer);
-            }
+            self.apply_committed_entries(&ready.committed, effects)?;
         }
 
         // Answer the reads whose index is applied now.
-        self.reads.confirm(ready.reads);
+        self.reads.record_read_indexes(ready.reads);
         for ticket in self.reads.take_readable(self.applied.position.index) {
-            effects.answer(ticket, Ok(Done::Readable));
+            effects.answer(ticket, Ok(RequestOutcome::Readable));
         }
-        // Reads that arrived during the last query need another one.
-        self.send_read_index();
-        self.send_waiting();
+
+        // Send the reads that arrived during the last query, and the proposals that still wait.
+        self.send_read_index_query();
+        self.send_unsent_proposals();
         Ok(())
     }
 
-    /// Applies one committed entry, and collects its answers and events.
-    fn apply(
+    /// Applies committed log entries, publishes the new state, and answers the writes.
+    fn apply_committed_entries(
+        &mut self,
+        entries: &[Entry],
+        effects: &mut impl Effects,
+    ) -> Result<(), StoreError> {
+        // Apply the entries in the order of the log.
+        let mut answers = Vec::new();
+        let mut events = Vec::new();
+        for entry in entries {
+            self.apply_entry(entry, &mut answers, &mut events)?;
+            let entry_bytes = entry.data.len() as u64;
+            self.checkpointer.record_applied_bytes(entry_bytes);
+            self.retention.record_applied_entry(self.applied.position, entry_bytes);
+        }
+
+        // Show the new state to readers and watches, and tell Raft how much is applied.
+        self.publish_applied_state(events, effects.now(), false);
+        self.node.advance_apply(self.applied.position.index);
+        self.shared.counters.transactions.fetch_add(answers.len() as u64, Ordering::Relaxed);
+
+        // Answer only after publishing, so that each client can read its own write.
+        for (ticket, answer) in answers {
+            effects.answer(ticket, answer);
+        }
+        Ok(())
+    }
+
+    /// Applies one committed log entry. Appends the results for this member's clients to
+    /// `answers`, and the events of each transaction to `events`.
+    fn apply_entry(
         &mut self,
         entry: &Entry,
-        answers: &mut Vec<(Ticket, Result<Done, StoreError>)>,
+        answers: &mut Vec<Answer>,
         events: &mut Vec<Vec<Arc<Event>>>,
     ) -> Result<(), StoreError> {
-        let before = self.applied.position;
+        let previous_term = self.applied.position.term;
         self.applied.position = Position { index: entry.index, term: entry.term };
+
         // The first entry of a term proves that the open proposals of earlier terms are lost.
-        if entry.term > before.term {
-            self.retry_lost_before(entry.term);
+        if entry.term > previous_term {
+            self.retry_lost_proposals(entry.term);
         }
+
+        // Two kinds of entries contain no transactions: a membership change, and the empty entry
+        // with which a new leader begins its term.
         match entry.get_entry_type() {
             EntryType::EntryNormal => {}
             EntryType::EntryConfChange | EntryType::EntryConfChangeV2 => {
                 return self.apply_change(entry, answers);
             }
         }
-        // A new leader begins its term with an empty entry.
         if entry.data.is_empty() {
             return Ok(());
         }
-        let batch = wire::decode_batch(&entry.data, &self.cipher)
-            .map_err(|error| StoreError::Damaged(format!("log entry {}: {error}", entry.index)))?;
-        // Every member applies the batch. Only the one that proposed it has tickets to answer.
-        let mut tickets = self.proposals.committed(batch.origin, batch.seq).into_iter();
+
+        // Every member applies the batch. Only the member that proposed the batch has tickets
+        // for it, one for each transaction.
+        let batch = wire::decode_batch(&entry.data, &self.cipher).map_err(|error| {
+            StoreError::Damaged(format!("cannot decode log entry {}: {error}", entry.index))
+        })?;
+        let mut tickets = self.proposals.take_committed(batch.origin, batch.seq).into_iter();
         for txn in batch.txns {
-            let answer = self.machine.apply_in_term(txn, entry.term).map(|outcome| {
-                if !outcome.events.is_empty() {
-                    events.push(outcome.events);
+            let result = match self.machine.apply_in_term(txn, entry.term) {
+                Ok(outcome) => {
+                    if !outcome.events.is_empty() {
+                        events.push(outcome.events);
+                    }
+                    Ok(RequestOutcome::Committed(outcome.committed))
                 }
-                Done::Committed(outcome.committed)
-            });
+                Err(error) => Err(error),
+            };
             if let Some(ticket) = tickets.next() {
-                answers.push((ticket, answer));
+                answers.push((ticket, result));
             }
         }
         Ok(())
     }
 
     /// Publishes the applied state. After a snapshot the history starts over.
-    fn publish(&mut self, events: Vec<Vec<Arc<Event>>>, now: Duration, after_snapshot: bool) {
+    fn publish_applied_state(
+        &mut self,
+        events: Vec<Vec<Arc<Event>>>,
+        now: Duration,
+        after_snapshot: bool,
+    ) {
         let revision = self.machine.revision();
-        let changed = !Arc::ptr_eq(&self.shared.view.read().applied.members, &self.applied.members);
+        let members_changed =
+            !Arc::ptr_eq(&self.shared.view.read().applied.members, &self.applied.members);
+
+        // Update the history and the snapshot under one lock, so that they always match.
         {
             let mut view = self.shared.view.write();
-            for events in events {
-                view.history.push(events, now);
+            for txn_events in events {
+                view.history.push(txn_events, now);
             }
             if after_snapshot {
                 view.history.drop_through(revision);
@@ -506,47 +524,50 @@ impl<L: LogStore> Core<L> {
             view.bytes = self.machine.bytes();
             view.applied = self.applied.clone();
         }
-        self.shared.announce(revision);
-        if changed {
+
+        // Wake the tasks that wait for a change.
+        self.shared.announce_revision(revision);
+        if members_changed {
             self.shared.members_tx.send_modify(|count| *count += 1);
         }
     }
 
     /// Publishes the position of the last entry, committed or not.
-    fn publish_log_end(&self) {
+    fn publish_last_log_position(&self) {
         let log = self.node.log();
         let counters = &self.shared.counters;
         counters.last_index.store(log.last_index(), Ordering::Relaxed);
         counters.last_term.store(log.term(log.last_index()).unwrap_or(0), Ordering::Relaxed);
     }
 
-    /// Publishes a change of term or leader, and sends the open requests to the new leader.
-    fn follow_leadership(&mut self) {
-        if self.has_working_term() {
-            self.elections = 0;
-        }
-        let leadership = self.node.leadership();
-        if leadership == self.leadership {
-            return;
-        }
-        let before = std::mem::replace(&mut self.leadership, leadership);
-        self.shared.leadership_tx.send_replace(leadership);
-        if before.leader.is_some() != leadership.leader.is_some() {
-            self.leaderless_since = leadership.leader.is_none().then_some(self.ticks);
-        }
-        if before.term != leadership.term && before.term != 0 && leadership.leader.is_none() {
-            self.elections += 1;
-            if self.failed_elections() > 1 {
-                let timeout = TICK * self.election_timeout() as u32;
-                tracing::warn!(?timeout, "elections fail; a master's disk or link may be slow");
-            }
-        }
-        if (before.term, before.leader) != (leadership.term, leadership.leader) {
-            self.retry_proposals();
-            self.retry_reads();
-        }
-        if !self.node.is_raft_leader() {
-            self.outgoing.clear();
+    /// Starts a checkpoint if one is due, and truncates the log if a checkpoint has finished.
+    fn checkpoint_and_truncate_log(&mut self) -> Result<(), StoreError> {
+        let log_bytes = self.node.log().size_bytes();
+        let state_bytes = self.machine.bytes();
+        let finished =
+            self.checkpointer.checkpoint_if_due(state_bytes, log_bytes, self.applied.position)?;
+        let Some(checkpoint_position) = finished else { return Ok(()) };
+
+        // If the group has other members, keep some older entries for slow followers.
+        let retained_position = self.retention.choose_truncation_position(checkpoint_position);
+        let truncate_to =
+            if self.is_only_member() { checkpoint_position } else { retained_position };
+        self.node.truncate_log(truncate_to).map_err(fatal_log_error)?;
+        self.shared.counters.snapshot_index.store(checkpoint_position.index, Ordering::Relaxed);
+        Ok(())
+    }
+
+    /// Adds the time since the last tick to the ages of the revisions, if the group can write.
+    fn advance_revision_ages(&mut self) {
+        let elapsed_ticks = self.timing.take_elapsed();
+
+        // A learner remembers its leader's id throughout an outage, so also check that the
+        // leader was heard recently.
+        let has_live_leader = self.leadership.leader.is_some()
+            && self.ticks < self.leader_heard_at + self.election_timeout();
+        if self.has_applied_current_term() && (self.leadership.is_leader || has_live_leader) {
+            let elapsed_millis = elapsed_ticks * TICK.as_millis() as u64;
+            self.shared.ages.lock().advance_clock(elapsed_millis, self.machine.revision());
         }
     }
 }
@@ -562,79 +583,12 @@ impl<L: LogStore> std::fmt::Debug for Core<L> {
     }
 }
 
-/// Parts of the core that one `Ready` uses.
-struct ReadyContext<'a, O> {
-    effects: &'a mut O,
-    member: u64,
-    applied: &'a Applied,
-    machine: &'a StateMachine,
-    shared: &'a Shared,
-    checkpointer: &'a mut dyn Checkpointer,
-    outgoing: &'a mut OutgoingSnapshots,
-    received: &'a mut Option<ReceivedSnapshot>,
-    ticks: u64,
-    timing: &'a mut Timing,
-    sync_began: Duration,
-    /// Members to which no snapshot can be sent now.
-    failed: Vec<u64>,
-}
-
-impl<L: LogStore, O: Effects> ReadyHandler<L> for ReadyContext<'_, O> {
-    fn send(&mut self, mut message: Message) {
-        let to = message.to;
-        if message.get_msg_type() == MessageType::MsgSnapshot {
-            // Raft names only a position. The state there is kept for the follower to pull.
-            let position = snapshots::position(&message);
-            if position != self.applied.position {
-                self.failed.push(to);
-                return;
-            }
-            let meta = Meta::of(self.machine, self.applied.clone(), self.machine.revision());
-            message.mut_snapshot().data = encode_meta(&meta).into();
-            self.outgoing.begin(to, position, self.machine.entries().clone(), self.ticks);
-        }
-        debug_assert_ne!(to, self.member);
-        self.effects.send(to, PeerMessage::Raft(Box::new(message)));
-    }
-
-    fn syncing(&mut self) {
-        self.sync_began = self.effects.now();
-    }
-
-    fn synced(&mut self) {
-        let took = self.effects.now().saturating_sub(self.sync_began);
-        self.shared.counters.synced(took);
-        self.timing.note_sync(self.ticks, ticks_of(took));
-    }
-
-    fn restore(
-        &mut self,
-        log: &mut L,
-        position: Position,
-        hard_state: &HardState,
-    ) -> Result<Members, LogError> {
-        let received = self
-            .received
-            .as_ref()
-            .filter(|received| received.meta.applied.position == position)
-            .ok_or_else(|| LogError::Damaged("a snapshot without its content".into()))?;
-        let failure =
-            |error: StoreError| LogError::Io { doing: "replaced", reason: error.to_string() };
-        // Save the snapshot, reset the log, then make the snapshot current. After a crash in
-        // between, the next start completes these steps.
-        self.checkpointer.receive(&received.meta, received.machine.entries()).map_err(failure)?;
-        log.reset(position, hard_state)?;
-        self.checkpointer.adopt().map_err(failure)?;
-        Ok(received.meta.applied.members.as_ref().clone())
-    }
-}
-
 /// Whether only leaders send this kind of message.
 fn is_from_leader(kind: MessageType) -> bool {
     matches!(kind, MessageType::MsgAppend | MessageType::MsgHeartbeat | MessageType::MsgSnapshot)
 }
 
-fn fatal(error: LogError) -> StoreError {
+fn fatal_log_error(error: LogError) -> StoreError {
     match error {
         LogError::Damaged(_) => StoreError::Damaged(error.to_string()),
         LogError::Io { .. } => StoreError::Disk(error.to_string()),

@@ -20,9 +20,9 @@
 use std::collections::{BTreeMap, HashMap, VecDeque};
 
 use super::id_set::IdSet;
-use super::{Core, Done, Ticket};
+use super::{Answer, Core, Ticket};
 use crate::log::LogStore;
-use crate::members::{Proposal, Refusal};
+use crate::members::{Change, Proposal, Refusal};
 use crate::messages::peer::{Forward, Payload, PeerMessage};
 use crate::types::StoreError;
 use crate::wire;
@@ -31,118 +31,152 @@ use crate::wire;
 const MAX_BATCH_BYTES: usize = 1 << 20;
 
 /// Maximum bytes of proposals without an answer. Above it new ones are refused.
-const MAX_WAITING_BYTES: usize = 64 << 20;
+const MAX_PENDING_BYTES: usize = 64 << 20;
 
-/// A batch or a change of members, with the requests that it answers.
+/// A batch or a membership change that this member has proposed, and that is not applied yet.
 #[derive(Debug)]
-struct Pending {
+struct PendingProposal {
     payload: Payload,
+    /// The requests that wait for this proposal, in the order of the batch's transactions.
     tickets: Vec<Ticket>,
-    /// Tick at which the requests fail with an unknown outcome.
+    /// The tick at which the requests fail with an unknown outcome.
     deadline: u64,
-    /// Term in which it was last proposed or forwarded.
-    term: Option<u64>,
-    /// Set if it was forwarded in that term.
-    sent: Option<Forwarded>,
+    /// The term in which the proposal was last proposed or forwarded. `None` while it is unsent.
+    sent_in_term: Option<u64>,
+    /// The timer for resending, if the proposal was forwarded to another member in that term.
+    resend_timer: Option<ResendTimer>,
 }
 
-/// A proposal that was forwarded to the leader.
+/// Decides when a forwarded proposal is sent to the leader again.
 #[derive(Debug)]
-struct Forwarded {
-    number: u64,
-    /// Tick at which it is sent again, and the wait after that. The first wait is an election
-    /// time-out, and each further one is twice the last.
+struct ResendTimer {
+    /// The number of the first message. Each repeated message has the same number.
+    forward_number: u64,
+    /// The tick at which the proposal is sent again.
     resend_at: u64,
-    backoff: u64,
+    /// The number of ticks to wait after the next resend. The first wait is one election timeout,
+    /// and each further wait is twice as long.
+    backoff_ticks: u64,
 }
 
-/// Proposals of this member that are not applied yet.
+/// This member's proposals that are not applied yet.
 #[derive(Debug)]
 pub(super) struct Proposals {
+    /// The number that identifies this run of the process.
     run: u64,
+    /// The sequence number that the next proposal gets.
     next_seq: u64,
-    waiting: BTreeMap<u64, Pending>,
-    bytes: usize,
-    /// Proposals that no leader has received, in order.
+    /// All proposals that are not applied yet, by sequence number.
+    pending: BTreeMap<u64, PendingProposal>,
+    /// The total size of the pending proposals.
+    pending_bytes: usize,
+    /// The sequence numbers of the proposals that must still be sent to a leader, in order.
     unsent: VecDeque<u64>,
-    /// Number of the last message with a proposal.
-    forwarded: u64,
-    /// Numbers that this leader has proposed in `proposed_term`, by run.
-    proposed: HashMap<u64, IdSet>,
-    proposed_term: u64,
+    /// The number of the last message in which this member forwarded a proposal.
+    last_forward_number: u64,
+    /// The forwarded proposals that this member has handled as the leader.
+    handled_forwards: HandledForwards,
 }
 
 impl Proposals {
     pub(super) fn new(run: u64) -> Self {
         Self {
             run,
-            // Each run starts at another number: a refusal names no run, and a
-            // late one may belong to the previous process.
+            // Each run starts at a different sequence number. A refusal from the leader contains
+            // only this number, so a late refusal for an earlier run must not match it.
             next_seq: (run << 32) >> 1,
-            waiting: BTreeMap::new(),
-            bytes: 0,
+            pending: BTreeMap::new(),
+            pending_bytes: 0,
             unsent: VecDeque::new(),
-            forwarded: 0,
-            proposed: HashMap::new(),
-            proposed_term: 0,
+            last_forward_number: 0,
+            handled_forwards: HandledForwards::default(),
         }
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.waiting.is_empty()
+        self.pending.is_empty()
     }
 
-    fn add(
+    /// Adds an unsent proposal. `encode_payload` receives the run and the new sequence number.
+    fn enqueue(
         &mut self,
-        payload: impl FnOnce(u64, u64) -> Payload,
+        encode_payload: impl FnOnce(u64, u64) -> Payload,
         tickets: Vec<Ticket>,
         deadline: u64,
     ) {
         let seq = self.next_seq;
         self.next_seq += 1;
-        let payload = payload(self.run, seq);
-        self.bytes += payload.len();
-        self.waiting.insert(seq, Pending { payload, tickets, deadline, term: None, sent: None });
+
+        let payload = encode_payload(self.run, seq);
+        self.pending_bytes += payload.len();
+        let proposal =
+            PendingProposal { payload, tickets, deadline, sent_in_term: None, resend_timer: None };
+        self.pending.insert(seq, proposal);
         self.unsent.push_back(seq);
     }
 
-    fn take(&mut self, seq: u64) -> Option<Pending> {
-        let waiting = self.waiting.remove(&seq)?;
-        self.bytes -= waiting.payload.len();
-        Some(waiting)
+    /// Removes and returns the pending proposal with this sequence number.
+    fn take_pending(&mut self, seq: u64) -> Option<PendingProposal> {
+        let proposal = self.pending.remove(&seq)?;
+        self.pending_bytes -= proposal.payload.len();
+        Some(proposal)
     }
 
-    /// Removes the proposals that match, in order.
-    fn take_if(&mut self, matches: impl Fn(&Pending) -> bool) -> impl Iterator<Item = Pending> {
-        let taken = self.waiting.extract_if(.., move |_, waiting| matches(waiting));
-        taken.map(|(_, waiting)| waiting).inspect(|waiting| self.bytes -= waiting.payload.len())
+    /// Removes and returns the pending proposals for which `should_take` is true, oldest first.
+    fn take_pending_if(
+        &mut self,
+        should_take: impl Fn(&PendingProposal) -> bool,
+    ) -> impl Iterator<Item = PendingProposal> {
+        let taken = self.pending.extract_if(.., move |_, proposal| should_take(proposal));
+        taken.map(|(_, proposal)| {
+            self.pending_bytes -= proposal.payload.len();
+            proposal
+        })
     }
 
-    /// Removes a committed proposal and returns its requests; none for those of
-    /// other members and other runs.
-    pub(super) fn committed(&mut self, origin: u64, seq: u64) -> Vec<Ticket> {
+    /// Removes a proposal that has been committed, and returns the tickets of its requests.
+    /// Returns no tickets if another member or an earlier run has made the proposal.
+    pub(super) fn take_committed(&mut self, origin: u64, seq: u64) -> Vec<Ticket> {
         if origin != self.run {
             return Vec::new();
         }
-        self.take(seq).map_or_else(Vec::new, |waiting| waiting.tickets)
+        match self.take_pending(seq) {
+            Some(proposal) => proposal.tickets,
+            None => Vec::new(),
+        }
     }
+}
 
-    /// Whether a forwarded proposal is new in this term.
-    fn is_new(&mut self, term: u64, run: u64, number: u64) -> bool {
-        if self.proposed_term != term {
-            self.proposed.clear();
-            self.proposed_term = term;
+/// A leader's record of the forwarded proposals that it has handled in one term. It keeps the
+/// leader from proposing a repeated message twice.
+#[derive(Debug, Default)]
+struct HandledForwards {
+    term: u64,
+    /// The forward numbers of the handled proposals, by the run of their sender.
+    numbers_by_run: HashMap<u64, IdSet>,
+}
+
+impl HandledForwards {
+    /// Returns whether this forward number has not been handled in `term`. If the term has
+    /// changed, all recorded numbers are forgotten first.
+    fn is_new_in_term(&mut self, term: u64, run: u64, number: u64) -> bool {
+        if self.term != term {
+            self.numbers_by_run.clear();
+            self.term = term;
         }
         #[cfg(test)]
-        if crate::sim::planted::is_planted(crate::sim::planted::Bug::RepeatForwards) {
+        if crate::sim::planted::is_planted(crate::sim::planted::PlantedBug::RepeatForwards) {
             return true;
         }
-        !self.proposed.get(&run).is_some_and(|numbers| numbers.contains(number))
+        match self.numbers_by_run.get(&run) {
+            Some(numbers) => !numbers.contains(number),
+            None => true,
+        }
     }
 
-    /// Marks a forwarded proposal as proposed in this term.
-    fn mark_proposed(&mut self, run: u64, number: u64) {
-        self.proposed.entry(run).or_default().insert(number);
+    /// Records that this forward number has been handled in the current term.
+    fn mark_handled(&mut self, run: u64, number: u64) {
+        self.numbers_by_run.entry(run).or_default().insert(number);
     }
 }
 
@@ -154,144 +188,164 @@ impl Payload {
 }
 
 impl<L: LogStore> Core<L> {
-    /// Proposes encoded transactions, in as few log entries as their size
-    /// allows.
+    /// Proposes encoded transactions, in as few log entries as their size allows.
     pub(crate) fn propose(&mut self, txns: Vec<(Ticket, Vec<u8>)>) {
         let mut batch = Vec::new();
-        let mut bytes = 0;
+        let mut batch_bytes = 0;
         for (ticket, txn) in txns {
-            if self.proposals.bytes + bytes > MAX_WAITING_BYTES {
-                let error = StoreError::Unavailable("too many writes are waiting".into());
-                self.answers.push((ticket, Err(error)));
+            // Reject the write if too much data is already waiting to be committed.
+            if self.proposals.pending_bytes + batch_bytes > MAX_PENDING_BYTES {
+                let reason = "too many writes are waiting to be committed";
+                self.answers.push((ticket, Err(StoreError::Unavailable(reason.into()))));
                 continue;
             }
-            if !batch.is_empty() && bytes + txn.len() > MAX_BATCH_BYTES {
-                self.add_batch(std::mem::take(&mut batch));
-                bytes = 0;
+
+            // Start a new batch if the transaction does not fit into the current batch.
+            if !batch.is_empty() && batch_bytes + txn.len() > MAX_BATCH_BYTES {
+                self.enqueue_batch(batch);
+                batch = Vec::new();
+                batch_bytes = 0;
             }
-            bytes += txn.len();
+            batch_bytes += txn.len();
             batch.push((ticket, txn));
         }
         if !batch.is_empty() {
-            self.add_batch(batch);
+            self.enqueue_batch(batch);
         }
-        self.send_waiting();
+
+        self.send_unsent_proposals();
     }
 
-    fn add_batch(&mut self, batch: Vec<(Ticket, Vec<u8>)>) {
+    /// Encodes transactions as one batch, and adds the batch to the unsent proposals.
+    fn enqueue_batch(&mut self, batch: Vec<(Ticket, Vec<u8>)>) {
         let (tickets, txns): (Vec<_>, Vec<_>) = batch.into_iter().unzip();
-        let encode = |run, seq| {
-            Payload::Batch(wire::encode_batch(run, seq, txns.iter().map(Vec::as_slice)).into())
+        let encode_payload = |run, seq| {
+            let data = wire::encode_batch(run, seq, txns.iter().map(Vec::as_slice));
+            Payload::Batch(data.into())
         };
-        self.proposals.add(encode, tickets, self.deadline());
+        let deadline = self.request_deadline();
+        self.proposals.enqueue(encode_payload, tickets, deadline);
     }
 
-    /// Proposes a change of members.
-    pub(crate) fn change(&mut self, ticket: Option<Ticket>, change: crate::members::Change) {
-        let encode =
-            |origin, seq| Payload::Change(Proposal { origin, seq, change }.encode().into());
-        self.proposals.add(encode, ticket.into_iter().collect(), self.deadline());
-        self.send_waiting();
+    /// Proposes a change of the group's members. `ticket` is `None` if no client has requested it.
+    pub(crate) fn propose_membership_change(&mut self, ticket: Option<Ticket>, change: Change) {
+        let encode_payload = |origin, seq| {
+            let proposal = Proposal { origin, seq, change };
+            Payload::Change(proposal.encode().into())
+        };
+        let tickets = ticket.into_iter().collect();
+        let deadline = self.request_deadline();
+        self.proposals.enqueue(encode_payload, tickets, deadline);
+
+        self.send_unsent_proposals();
     }
 
-    /// Proposes or forwards waiting proposals, if there is a leader.
-    pub(super) fn send_waiting(&mut self) {
+    /// Passes the unsent proposals to the leader, in order. While the group has no leader, they
+    /// remain in the queue.
+    pub(super) fn send_unsent_proposals(&mut self) {
         let term = self.node.term();
-        let leads = self.node.is_raft_leader();
+        let is_leader = self.node.is_raft_leader();
         let leader = self.node.leadership().leader;
-        let timeout = self.election_timeout();
+        let election_timeout = self.election_timeout();
+
         while let Some(seq) = self.proposals.unsent.front().copied() {
-            let Some(waiting) = self.proposals.waiting.get_mut(&seq) else {
+            // Skip a proposal that has failed while it was in the queue.
+            let Some(proposal) = self.proposals.pending.get_mut(&seq) else {
                 self.proposals.unsent.pop_front();
                 continue;
             };
-            if leads {
-                // The leader appends the proposal to its own log.
-                let result = match &waiting.payload {
-                    Payload::Batch(data) => self.node.propose(data.clone()),
-                    Payload::Change(data) => {
-                        let data = data.clone();
-                        self.proposals.unsent.pop_front();
-                        waiting.term = Some(term);
-                        if let Err(refusal) = self.propose_change(&data) {
-                            self.fail_change(seq, refusal);
-                        }
-                        continue;
-                    }
-                };
-                // Dropped: too many entries are uncommitted, or the leadership
-                // is being transferred. The next tick tries again.
-                if result.is_err() {
-                    return;
-                }
-            } else if let Some(leader) = leader {
-                // A follower forwards it under a new number.
-                self.proposals.forwarded += 1;
-                let number = self.proposals.forwarded;
-                let run = self.proposals.run;
-                waiting.sent = Some(Forwarded {
-                    number,
-                    resend_at: self.ticks + timeout,
-                    backoff: 2 * timeout,
+
+            // A follower forwards the proposal to the leader, with a new forward number.
+            if !is_leader {
+                let Some(leader) = leader else { return };
+                self.proposals.unsent.pop_front();
+                self.proposals.last_forward_number += 1;
+                let number = self.proposals.last_forward_number;
+                proposal.sent_in_term = Some(term);
+                proposal.resend_timer = Some(ResendTimer {
+                    forward_number: number,
+                    resend_at: self.ticks + election_timeout,
+                    backoff_ticks: 2 * election_timeout,
                 });
-                let payload = waiting.payload.clone();
-                let forward = Forward { term, run, number, seq, payload };
+                let payload = proposal.payload.clone();
+                let forward = Forward { term, run: self.proposals.run, number, seq, payload };
                 self.outbox.push((leader, PeerMessage::Forward(forward)));
-            } else {
-                // Without a leader it stays in the queue.
-                return;
+                continue;
             }
-            waiting.term = Some(term);
-            self.proposals.unsent.pop_front();
+
+            // The leader appends the proposal to its own log.
+            match &proposal.payload {
+                Payload::Batch(data) => {
+                    // Raft drops the batch if too many entries are uncommitted, or if the
+                    // leadership is being transferred. The next tick then tries again.
+                    if self.node.propose(data.clone()).is_err() {
+                        return;
+                    }
+                    self.proposals.unsent.pop_front();
+                    proposal.sent_in_term = Some(term);
+                }
+                Payload::Change(data) => {
+                    let data = data.clone();
+                    self.proposals.unsent.pop_front();
+                    proposal.sent_in_term = Some(term);
+                    if let Err(refusal) = self.propose_change(&data) {
+                        self.fail_membership_change(seq, refusal);
+                    }
+                }
+            }
         }
     }
 
-    /// Forwards proposals again that the leader may not have received. After a
-    /// change of the term [`Core::retry_lost_before`] decides instead.
-    fn resend_forwards(&mut self) {
+    /// Sends forwarded proposals again, because the leader may not have received them. The
+    /// proposals of earlier terms are left to [`Core::retry_lost_proposals`].
+    fn resend_forwarded_proposals(&mut self) {
+        if self.node.is_raft_leader() {
+            return;
+        }
+        let Some(leader) = self.node.leadership().leader else { return };
         let term = self.node.term();
         let now = self.ticks;
-        let Some(leader) = self.node.leadership().leader.filter(|_| !self.node.is_raft_leader())
-        else {
-            return;
-        };
-        for (seq, waiting) in &mut self.proposals.waiting {
-            let Some(sent) = waiting.sent.as_mut().filter(|_| waiting.term == Some(term)) else {
-                continue;
-            };
-            if sent.resend_at > now {
+
+        for (&seq, proposal) in &mut self.proposals.pending {
+            let Some(timer) = &mut proposal.resend_timer else { continue };
+            if proposal.sent_in_term != Some(term) || timer.resend_at > now {
                 continue;
             }
-            sent.resend_at = now + sent.backoff;
-            sent.backoff *= 2;
-            let number = sent.number;
-            let run = self.proposals.run;
-            let payload = waiting.payload.clone();
-            let forward = Forward { term, run, number, seq: *seq, payload };
+            timer.resend_at = now + timer.backoff_ticks;
+            timer.backoff_ticks *= 2;
+
+            // Use the same forward number, so that the leader can recognize a duplicate.
+            let number = timer.forward_number;
+            let payload = proposal.payload.clone();
+            let forward = Forward { term, run: self.proposals.run, number, seq, payload };
             self.outbox.push((leader, PeerMessage::Forward(forward)));
         }
     }
 
-    /// Proposes what another member has forwarded. A proposal for another term
-    /// is dropped; its sender notices by the term of later entries.
-    pub(super) fn on_forward(&mut self, from: u64, forward: Forward) {
+    /// Handles a proposal that another member has forwarded to this member as its leader.
+    pub(super) fn on_forwarded_proposal(&mut self, from: u64, forward: Forward) {
         let Forward { term, run, number, seq, payload } = forward;
+
+        // Drop the proposal unless this member leads the term for which it was sent. The sender
+        // notices the loss when it applies an entry of a later term.
         if !self.node.is_raft_leader() || term != self.node.term() {
             return;
         }
-        if !self.proposals.is_new(term, run, number) {
+        // Drop a repeated message.
+        if !self.proposals.handled_forwards.is_new_in_term(term, run, number) {
             return;
         }
+
         match payload {
             Payload::Batch(data) => match self.node.propose(data) {
-                Ok(()) => self.proposals.mark_proposed(run, number),
-                // It is not in the log, so a repeated message may propose it.
-                Err(error) => tracing::debug!(%error, from, "a forwarded batch is dropped"),
+                Ok(()) => self.proposals.handled_forwards.mark_handled(run, number),
+                // The batch is not in the log, so a repeated message may still propose it.
+                Err(error) => tracing::debug!(%error, from, "cannot propose a forwarded batch"),
             },
             Payload::Change(data) => {
-                // Marked even if it is refused: the sender may report the
-                // refusal, and then the change must not take effect later.
-                self.proposals.mark_proposed(run, number);
+                // Record the number even if the change is refused. The sender may report the
+                // refusal to its client, so a repeated message must not make the change later.
+                self.proposals.handled_forwards.mark_handled(run, number);
                 if let Err(refusal) = self.propose_change(&data) {
                     self.outbox.push((from, PeerMessage::Refused { seq, refusal }));
                 }
@@ -299,73 +353,81 @@ impl<L: LogStore> Core<L> {
         }
     }
 
-    /// Fails a change of members that the leader refused.
-    pub(super) fn fail_change(&mut self, seq: u64, refusal: Refusal) {
-        let is_change = |waiting: &Pending| matches!(waiting.payload, Payload::Change(_));
-        if !self.proposals.waiting.get(&seq).is_some_and(is_change) {
+    /// Fails the request for a membership change that the leader has refused.
+    pub(super) fn fail_membership_change(&mut self, seq: u64, refusal: Refusal) {
+        let Some(proposal) = self.proposals.pending.get(&seq) else { return };
+        if !matches!(proposal.payload, Payload::Change(_)) {
             return;
         }
-        if let Some(waiting) = self.proposals.take(seq) {
-            fail(&mut self.answers, waiting.tickets, &refusal.into());
+        if let Some(proposal) = self.proposals.take_pending(seq) {
+            fail_requests(&mut self.answers, proposal.tickets, &refusal.into());
         }
     }
 
-    /// Proposes lost batches again: those sent for an earlier term than that of
-    /// the entry being applied.
-    pub(super) fn retry_lost_before(&mut self, term: u64) {
-        let lost: Vec<u64> = (self.proposals.waiting.iter())
-            .filter(|(_, waiting)| waiting.term.is_some_and(|sent_in| sent_in < term))
-            .map(|(seq, _)| *seq)
-            .collect();
-        for seq in lost {
-            let Some(waiting) = self.proposals.waiting.get_mut(&seq) else { continue };
-            match waiting.payload {
+    /// Handles the proposals that were sent in a term before `applied_term`. They can never be
+    /// committed, because the log has already reached that later term.
+    pub(super) fn retry_lost_proposals(&mut self, applied_term: u64) {
+        let mut lost_seqs = Vec::new();
+        for (&seq, proposal) in &self.proposals.pending {
+            if proposal.sent_in_term.is_some_and(|term| term < applied_term) {
+                lost_seqs.push(seq);
+            }
+        }
+
+        for seq in lost_seqs {
+            let Some(proposal) = self.proposals.pending.get_mut(&seq) else { continue };
+            match proposal.payload {
+                // Send a lost batch again, unchanged.
                 Payload::Batch(_) => {
-                    (waiting.term, waiting.sent) = (None, None);
+                    proposal.sent_in_term = None;
+                    proposal.resend_timer = None;
                     self.proposals.unsent.push_back(seq);
                 }
-                // The group may have changed since the request.
+                // Fail a lost membership change, because the group may be different by now.
                 Payload::Change(_) => {
-                    self.fail_change(seq, Refusal::transient("the leader changed"))
+                    self.fail_membership_change(seq, Refusal::transient("the leader changed"));
                 }
             }
         }
     }
 
-    /// Sends waiting and possibly lost proposals again. Fails those that have
-    /// timed out or have no leader to wait for.
+    /// Sends the proposals that are unsent or may be lost. Then fails the proposals that have
+    /// timed out. If the group has had no leader for too long, the unsent proposals fail too.
     pub(super) fn retry_proposals(&mut self) {
-        self.send_waiting();
-        self.resend_forwards();
+        self.send_unsent_proposals();
+        self.resend_forwarded_proposals();
+
         let now = self.ticks;
         let is_leaderless = self.is_leaderless_too_long();
-        let is_expired = |waiting: &Pending| {
-            waiting.deadline <= now || (is_leaderless && waiting.term.is_none())
+        let is_expired = |proposal: &PendingProposal| {
+            let is_unsent = proposal.sent_in_term.is_none();
+            proposal.deadline <= now || (is_leaderless && is_unsent)
         };
-        for waiting in self.proposals.take_if(is_expired) {
-            let reason = match (waiting.term, self.leadership.leader) {
-                (None, None) => "there is no leader",
-                _ => "no answer from the group in time, the write may still take effect",
+        for proposal in self.proposals.take_pending_if(is_expired) {
+            let reason = if proposal.sent_in_term.is_none() && self.leadership.leader.is_none() {
+                "there is no leader"
+            } else {
+                "the Raft group did not respond in time; the write may still take effect"
             };
-            fail(&mut self.answers, waiting.tickets, &StoreError::Unavailable(reason.into()));
+            let error = StoreError::Unavailable(reason.into());
+            fail_requests(&mut self.answers, proposal.tickets, &error);
         }
     }
 
-    /// Fails proposals whose entries a snapshot has replaced: their outcome is
-    /// unknown.
+    /// Fails all sent proposals after a snapshot has replaced the log. The snapshot does not show
+    /// which proposals it contains, so their outcome is unknown.
     pub(super) fn fail_sent_proposals(&mut self) {
-        let reason = "this member fell behind, the write may have taken effect";
-        for waiting in self.proposals.take_if(|waiting| waiting.term.is_some()) {
-            fail(&mut self.answers, waiting.tickets, &StoreError::Unavailable(reason.into()));
+        let reason = "this member fell behind the leader; the write may have taken effect";
+        let was_sent = |proposal: &PendingProposal| proposal.sent_in_term.is_some();
+        for proposal in self.proposals.take_pending_if(was_sent) {
+            let error = StoreError::Unavailable(reason.into());
+            fail_requests(&mut self.answers, proposal.tickets, &error);
         }
     }
 }
 
-fn fail(
-    answers: &mut Vec<(Ticket, Result<Done, StoreError>)>,
-    tickets: Vec<Ticket>,
-    error: &StoreError,
-) {
+/// Queues `error` as the answer to each of the requests.
+fn fail_requests(answers: &mut Vec<Answer>, tickets: Vec<Ticket>, error: &StoreError) {
     answers.extend(tickets.into_iter().map(|ticket| (ticket, Err(error.clone()))));
 }
 
@@ -377,7 +439,7 @@ mod tests {
 
     #[test]
     fn each_number_is_new_once_in_a_term() {
-        let mut proposals = Proposals::new(1);
+        let mut forwards = HandledForwards::default();
         let cases = [
             (5, 7, 1, true),
             (5, 7, 1, false),
@@ -389,10 +451,18 @@ mod tests {
             (6, 7, 3, false),
         ];
         for (term, run, number, expected) in cases {
-            assert_eq!(proposals.is_new(term, run, number), expected, "{term} {run} {number}");
-            // A number stays new until it is marked.
-            assert_eq!(proposals.is_new(term, run, number), expected, "{term} {run} {number}");
-            proposals.mark_proposed(run, number);
+            assert_eq!(
+                forwards.is_new_in_term(term, run, number),
+                expected,
+                "{term} {run} {number}"
+            );
+            // The check alone does not record the number, so a second check has the same result.
+            assert_eq!(
+                forwards.is_new_in_term(term, run, number),
+                expected,
+                "{term} {run} {number}"
+            );
+            forwards.mark_handled(run, number);
         }
     }
 
@@ -400,11 +470,11 @@ mod tests {
     fn finds_requests_of_this_run_only() {
         let mut proposals = Proposals::new(1);
         let seq = proposals.next_seq;
-        proposals.add(|_, _| Payload::Batch(Bytes::from_static(b"x")), vec![4, 5], 0);
-        assert!(proposals.committed(2, seq).is_empty());
+        proposals.enqueue(|_, _| Payload::Batch(Bytes::from_static(b"x")), vec![4, 5], 0);
+        assert!(proposals.take_committed(2, seq).is_empty());
         assert!(Proposals::new(2).next_seq.abs_diff(seq) > u64::from(u32::MAX) / 4);
-        assert_eq!(proposals.committed(1, seq), [4, 5]);
-        assert!(proposals.committed(1, seq).is_empty());
-        assert!(proposals.is_empty() && proposals.bytes == 0);
+        assert_eq!(proposals.take_committed(1, seq), [4, 5]);
+        assert!(proposals.take_committed(1, seq).is_empty());
+        assert!(proposals.is_empty() && proposals.pending_bytes == 0);
     }
 }

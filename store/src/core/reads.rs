@@ -17,7 +17,7 @@ use crate::log::LogStore;
 use crate::types::StoreError;
 
 /// Ticks after which an unanswered query is repeated.
-const RETRY_TICKS: u64 = 3;
+const QUERY_RETRY_TICKS: u64 = 3;
 
 /// A read, and the tick at which it fails.
 #[derive(Debug)]
@@ -28,30 +28,44 @@ struct PendingRead {
 
 /// A query under way, with the reads that arrived since the previous one.
 #[derive(Debug)]
-struct Query {
+struct ReadIndexQuery {
     context: Vec<u8>,
     sent_at: u64,
-    waiting: Vec<PendingRead>,
+    reads: Vec<PendingRead>,
 }
 
-/// Reads without an answer.
+/// Reads for which Raft has returned a read index.
+#[derive(Debug)]
+struct ConfirmedReads {
+    /// The log index that this member must apply before it answers the reads.
+    read_index: u64,
+    reads: Vec<PendingRead>,
+}
+
+/// This member's unanswered reads. Each read is first unsent, then in flight, and then confirmed.
 #[derive(Debug)]
 pub(super) struct Reads {
+    /// The number that identifies this run of the process.
     run: u64,
-    next: u64,
+    /// The number of queries that this run has sent.
+    query_count: u64,
+    /// The reads that wait for the next query.
     unsent: Vec<PendingRead>,
-    /// Oldest first; more than one only while answers are slow.
-    in_flight: VecDeque<Query>,
-    /// Reads that Raft has answered, with the index that must be applied first.
-    confirmed: Vec<(u64, Vec<PendingRead>)>,
+    /// The queries without a response, oldest first. There are several only if responses are slow.
+    in_flight: VecDeque<ReadIndexQuery>,
+    /// The reads that wait until this member has applied their read index.
+    confirmed: Vec<ConfirmedReads>,
 }
 
 impl Reads {
     pub(super) fn new(run: u64) -> Self {
-        let unsent = Vec::new();
-        let in_flight = VecDeque::new();
-        let confirmed = Vec::new();
-        Self { run, next: 0, unsent, in_flight, confirmed }
+        Self {
+            run,
+            query_count: 0,
+            unsent: Vec::new(),
+            in_flight: VecDeque::new(),
+            confirmed: Vec::new(),
+        }
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -59,65 +73,71 @@ impl Reads {
     }
 
     /// Context of the next query, if one should be sent now.
-    fn next_query(&mut self, now: u64) -> Option<Vec<u8>> {
-        match self.in_flight.back() {
-            None if self.unsent.is_empty() => return None,
-            Some(query) if now < query.sent_at + RETRY_TICKS => return None,
-            _ => {}
+    fn start_query_if_due(&mut self, now: u64) -> Option<Vec<u8>> {
+        let is_due = match self.in_flight.back() {
+            Some(last_query) => now >= last_query.sent_at + QUERY_RETRY_TICKS,
+            None => !self.unsent.is_empty(),
+        };
+        if !is_due {
+            return None;
         }
-        self.next += 1;
+
+        // The run and the counter together make the context unique in the whole group.
+        self.query_count += 1;
         let mut context = self.run.to_le_bytes().to_vec();
-        context.extend_from_slice(&self.next.to_le_bytes());
-        let waiting = std::mem::take(&mut self.unsent);
-        self.in_flight.push_back(Query { context: context.clone(), sent_at: now, waiting });
+        context.extend_from_slice(&self.query_count.to_le_bytes());
+
+        let reads = std::mem::take(&mut self.unsent);
+        self.in_flight.push_back(ReadIndexQuery { context: context.clone(), sent_at: now, reads });
         Some(context)
     }
 
     /// Takes answers from Raft. An answer serves all reads that arrived before
     /// its query was sent, including those of earlier queries, which may be
     /// lost.
-    pub(super) fn confirm(&mut self, reads: Vec<ReadState>) {
-        for read in reads {
-            let Some(last) =
-                self.in_flight.iter().position(|query| query.context == read.request_ctx)
-            else {
-                continue;
-            };
-            let waiting = self.in_flight.drain(..=last).flat_map(|query| query.waiting).collect();
-            self.confirmed.push((read.index, waiting));
+    pub(super) fn record_read_indexes(&mut self, responses: Vec<ReadState>) {
+        for response in responses {
+            let position =
+                self.in_flight.iter().position(|query| query.context == response.request_ctx);
+            let Some(position) = position else { continue };
+
+            let served_queries = self.in_flight.drain(..=position);
+            let reads = served_queries.flat_map(|query| query.reads).collect();
+            self.confirmed.push(ConfirmedReads { read_index: response.index, reads });
         }
     }
 
-    /// Removes and returns the reads that index `applied` satisfies.
-    pub(super) fn take_readable(&mut self, applied: u64) -> Vec<Ticket> {
+    /// Removes and returns the reads that index `applied_index` satisfies.
+    pub(super) fn take_readable(&mut self, applied_index: u64) -> Vec<Ticket> {
         let mut tickets = Vec::new();
-        self.confirmed.retain_mut(|(index, waiting)| {
-            if *index > applied {
-                return true;
-            }
-            tickets.extend(waiting.drain(..).map(|waiting| waiting.ticket));
-            false
-        });
+        let is_readable = |confirmed: &mut ConfirmedReads| confirmed.read_index <= applied_index;
+        for confirmed in self.confirmed.extract_if(.., is_readable) {
+            tickets.extend(confirmed.reads.iter().map(|read| read.ticket));
+        }
         tickets
     }
 
     /// Removes and returns the reads that have timed out.
     fn take_expired(&mut self, now: u64) -> Vec<Ticket> {
         let mut expired = Vec::new();
-        let mut expire = |waiting: &mut Vec<PendingRead>| {
-            waiting.retain(|waiting| {
-                let keep = waiting.deadline > now;
-                if !keep {
-                    expired.push(waiting.ticket);
-                }
-                keep
-            });
+        let mut remove_expired = |reads: &mut Vec<PendingRead>| {
+            for read in reads.extract_if(.., |read| read.deadline <= now) {
+                expired.push(read.ticket);
+            }
         };
-        expire(&mut self.unsent);
-        self.in_flight.iter_mut().for_each(|query| expire(&mut query.waiting));
-        self.confirmed.iter_mut().for_each(|(_, waiting)| expire(waiting));
-        self.confirmed.retain(|(_, waiting)| !waiting.is_empty());
-        if self.in_flight.iter().all(|query| query.waiting.is_empty()) {
+
+        // A read can time out in each of the three stages.
+        remove_expired(&mut self.unsent);
+        for query in &mut self.in_flight {
+            remove_expired(&mut query.reads);
+        }
+        for confirmed in &mut self.confirmed {
+            remove_expired(&mut confirmed.reads);
+        }
+
+        // Forget the read indexes and queries for which no read waits any more.
+        self.confirmed.retain(|confirmed| !confirmed.reads.is_empty());
+        if self.in_flight.iter().all(|query| query.reads.is_empty()) {
             self.in_flight.clear();
         }
         expired
@@ -126,17 +146,16 @@ impl Reads {
 
 impl<L: LogStore> Core<L> {
     /// Requests a state that holds everything acknowledged before.
-    pub(crate) fn read(&mut self, tickets: Vec<Ticket>) {
-        let deadline = self.deadline();
-        self.reads
-            .unsent
-            .extend(tickets.into_iter().map(|ticket| PendingRead { ticket, deadline }));
-        self.send_read_index();
+    pub(crate) fn request_reads(&mut self, tickets: Vec<Ticket>) {
+        let deadline = self.request_deadline();
+        let new_reads = tickets.into_iter().map(|ticket| PendingRead { ticket, deadline });
+        self.reads.unsent.extend(new_reads);
+        self.send_read_index_query();
     }
 
     /// Sends the next query, if it is due.
-    pub(super) fn send_read_index(&mut self) {
-        if let Some(context) = self.reads.next_query(self.ticks) {
+    pub(super) fn send_read_index_query(&mut self) {
+        if let Some(context) = self.reads.start_query_if_due(self.ticks) {
             self.node.read_index(context);
         }
     }
@@ -144,7 +163,9 @@ impl<L: LogStore> Core<L> {
     /// Repeats unanswered queries. Fails reads that have timed out or have no
     /// leader to wait for.
     pub(super) fn retry_reads(&mut self) {
-        self.send_read_index();
+        self.send_read_index_query();
+
+        // If the group has had no leader for too long, treat every deadline as passed.
         let now = if self.is_leaderless_too_long() { u64::MAX } else { self.ticks };
         for ticket in self.reads.take_expired(now) {
             let error = StoreError::Unavailable("no leader confirms the read".into());
@@ -157,7 +178,7 @@ impl<L: LogStore> Core<L> {
 mod tests {
     use super::*;
 
-    fn answer(context: Vec<u8>, index: u64) -> Vec<ReadState> {
+    fn read_index_response(context: Vec<u8>, index: u64) -> Vec<ReadState> {
         vec![ReadState { index, request_ctx: context }]
     }
 
@@ -167,17 +188,17 @@ mod tests {
         let add = |reads: &mut Reads, ticket| {
             reads.unsent.push(PendingRead { ticket, deadline: 10 });
         };
-        assert_eq!(reads.next_query(0), None, "no reads");
+        assert_eq!(reads.start_query_if_due(0), None, "no reads");
         add(&mut reads, 1);
         add(&mut reads, 2);
-        let first = reads.next_query(0).unwrap();
+        let first = reads.start_query_if_due(0).unwrap();
         add(&mut reads, 3);
-        assert_eq!(reads.next_query(0), None, "one at a time");
-        reads.confirm(answer(first, 5));
+        assert_eq!(reads.start_query_if_due(0), None, "one at a time");
+        reads.record_read_indexes(read_index_response(first, 5));
         assert!(reads.take_readable(4).is_empty(), "not applied yet");
         assert_eq!(reads.take_readable(5), [1, 2]);
-        let second = reads.next_query(0).unwrap();
-        reads.confirm(answer(second, 5));
+        let second = reads.start_query_if_due(0).unwrap();
+        reads.record_read_indexes(read_index_response(second, 5));
         assert_eq!(reads.take_readable(5), [3]);
         assert!(reads.is_empty());
     }
@@ -186,33 +207,33 @@ mod tests {
     fn unanswered_queries_are_repeated_and_then_fail() {
         let mut reads = Reads::new(1);
         reads.unsent.push(PendingRead { ticket: 1, deadline: 10 });
-        let first = reads.next_query(0).unwrap();
-        assert_eq!(reads.next_query(RETRY_TICKS - 1), None);
-        let second = reads.next_query(RETRY_TICKS).unwrap();
+        let first = reads.start_query_if_due(0).unwrap();
+        assert_eq!(reads.start_query_if_due(QUERY_RETRY_TICKS - 1), None);
+        let second = reads.start_query_if_due(QUERY_RETRY_TICKS).unwrap();
         assert_ne!(first, second);
         assert!(reads.take_expired(9).is_empty());
         assert_eq!(reads.take_expired(10), [1]);
-        reads.confirm(answer(first, 1));
-        reads.confirm(answer(second, 1));
+        reads.record_read_indexes(read_index_response(first, 1));
+        reads.record_read_indexes(read_index_response(second, 1));
         assert!(reads.take_readable(9).is_empty() && reads.is_empty());
     }
 
     #[test]
     fn a_late_answer_serves_reads_from_before_its_query() {
         let mut reads = Reads::new(1);
-        let ask = |reads: &mut Reads, ticket, now| {
+        let add_read_and_query = |reads: &mut Reads, ticket, now| {
             reads.unsent.push(PendingRead { ticket, deadline: 100 });
-            reads.next_query(now).unwrap()
+            reads.start_query_if_due(now).unwrap()
         };
-        let first = ask(&mut reads, 1, 0);
-        let second = ask(&mut reads, 2, RETRY_TICKS);
-        let third = ask(&mut reads, 3, 2 * RETRY_TICKS);
-        reads.confirm(answer(first, 5));
+        let first = add_read_and_query(&mut reads, 1, 0);
+        let second = add_read_and_query(&mut reads, 2, QUERY_RETRY_TICKS);
+        let third = add_read_and_query(&mut reads, 3, 2 * QUERY_RETRY_TICKS);
+        reads.record_read_indexes(read_index_response(first, 5));
         assert_eq!(reads.take_readable(5), [1], "the others arrived after that query");
         // The second answer is lost, the third serves both.
-        reads.confirm(answer(third, 5));
+        reads.record_read_indexes(read_index_response(third, 5));
         assert_eq!(reads.take_readable(5), [2, 3]);
-        reads.confirm(answer(second, 5));
+        reads.record_read_indexes(read_index_response(second, 5));
         assert!(reads.take_readable(5).is_empty() && reads.is_empty());
     }
 }

@@ -36,30 +36,30 @@ use crate::wire;
 const CHUNK_BYTES: usize = 256 << 10;
 
 /// Heartbeats without a chunk after which a pull is repeated.
-const PULL_HEARTBEATS: u64 = 4;
+const PULL_RETRY_HEARTBEATS: u64 = 4;
 
 /// Answered heartbeats without a pull after which an offer fails.
-const OFFER_HEARTBEATS: u64 = 15;
+const OFFER_TIMEOUT_HEARTBEATS: u64 = 15;
 
 /// Ticks without a pull or a chunk after which a transfer with a silent peer ends: two minutes.
-const SILENT_TICKS: u64 = 1200;
+const TRANSFER_TIMEOUT_TICKS: u64 = 1200;
 
 /// The wait for the other side's next pull or chunk.
-struct Wait {
-    since: u64,
+struct TransferWait {
+    start_tick: u64,
     /// Ticks since then in which the other side was heard.
     heartbeats: u64,
     /// Ticks of the previous wait.
-    previous: u64,
+    previous_wait_ticks: u64,
 }
 
-impl Wait {
-    fn begin(now: u64) -> Self {
-        Self { since: now, heartbeats: 0, previous: 0 }
+impl TransferWait {
+    fn starting_at(now: u64) -> Self {
+        Self { start_tick: now, heartbeats: 0, previous_wait_ticks: 0 }
     }
 
-    fn begin_next(&mut self, now: u64) {
-        *self = Self { previous: now - self.since, ..Self::begin(now) };
+    fn start_next_wait(&mut self, now: u64) {
+        *self = Self { previous_wait_ticks: now - self.start_tick, ..Self::starting_at(now) };
     }
 }
 
@@ -70,7 +70,7 @@ pub(super) struct OutgoingSnapshots(BTreeMap<u64, OutgoingSnapshot>);
 struct OutgoingSnapshot {
     position: Position,
     entries: Entries,
-    wait: Wait,
+    wait: TransferWait,
 }
 
 /// A snapshot that is being pulled.
@@ -79,7 +79,7 @@ pub(super) struct IncomingSnapshot {
     offer: Message,
     meta: Meta,
     entries: Entries,
-    wait: Wait,
+    wait: TransferWait,
 }
 
 /// A snapshot that was received completely.
@@ -89,14 +89,23 @@ pub(super) struct ReceivedSnapshot {
 }
 
 /// Log position of an offered snapshot.
-pub(super) fn position(message: &Message) -> Position {
+pub(super) fn offered_position(message: &Message) -> Position {
     let metadata = message.get_snapshot().get_metadata();
     Position { index: metadata.index, term: metadata.term }
 }
 
 impl OutgoingSnapshots {
-    pub(super) fn begin(&mut self, to: u64, position: Position, entries: Entries, now: u64) {
-        self.0.insert(to, OutgoingSnapshot { position, entries, wait: Wait::begin(now) });
+    pub(super) fn start_transfer(
+        &mut self,
+        to: u64,
+        position: Position,
+        entries: Entries,
+        now: u64,
+    ) {
+        self.0.insert(
+            to,
+            OutgoingSnapshot { position, entries, wait: TransferWait::starting_at(now) },
+        );
     }
 
     pub(super) fn clear(&mut self) {
@@ -107,10 +116,10 @@ impl OutgoingSnapshots {
 impl<L: LogStore> Core<L> {
     /// Handles a leader's offer of a snapshot.
     pub(super) fn on_snapshot_offer(&mut self, from: u64, offer: Message) {
-        let position = position(&offer);
+        let position = offered_position(&offer);
         // Raft answers by itself if this member has the entries, or the leader
         // is deposed.
-        if position.index <= self.node.committed() || offer.term < self.node.term() {
+        if position.index <= self.node.commit_index() || offer.term < self.node.term() {
             self.node.step(offer);
             return;
         }
@@ -121,7 +130,7 @@ impl<L: LogStore> Core<L> {
                 return;
             }
         };
-        match &mut self.incoming {
+        match &mut self.incoming_snapshot {
             // The same snapshot, perhaps from another leader: continue.
             Some(incoming) if incoming.meta == meta => {
                 incoming.from = from;
@@ -129,36 +138,44 @@ impl<L: LogStore> Core<L> {
             }
             _ => {
                 let entries = Entries::new();
-                let wait = Wait::begin(self.ticks);
-                self.incoming = Some(IncomingSnapshot { from, offer, meta, entries, wait });
+                let wait = TransferWait::starting_at(self.ticks);
+                self.incoming_snapshot =
+                    Some(IncomingSnapshot { from, offer, meta, entries, wait });
             }
         }
-        self.pull();
+        self.pull_next_chunk();
     }
 
     /// Requests the records after the last one that has arrived.
-    fn pull(&mut self) {
-        let Some(incoming) = &mut self.incoming else { return };
-        incoming.wait.begin_next(self.ticks);
+    fn pull_next_chunk(&mut self) {
+        let Some(incoming) = &mut self.incoming_snapshot else { return };
+        incoming.wait.start_next_wait(self.ticks);
         let position = incoming.meta.applied.position;
         let after = incoming.entries.get_max().map(|(key, _)| key.to_string());
         self.outbox.push((incoming.from, PeerMessage::Pull { position, after }));
     }
 
     /// Sends the next records to a member that pulls them.
-    pub(super) fn on_pull(&mut self, from: u64, position: Position, after: Option<String>) {
+    pub(super) fn on_snapshot_pull(
+        &mut self,
+        from: u64,
+        position: Position,
+        after: Option<String>,
+    ) {
         let now = self.ticks;
-        let sending = self.outgoing.0.get_mut(&from).filter(|sending| sending.position == position);
-        let (records, last) = match sending {
+        let sending =
+            self.outgoing_snapshots.0.get_mut(&from).filter(|sending| sending.position == position);
+        let (records, is_last_chunk) = match sending {
             None => (None, false),
             Some(sending) => {
-                sending.wait.begin_next(now);
+                sending.wait.start_next_wait(now);
                 let start = after.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
-                let mut rest = sending.entries.range::<_, str>((start, Bound::Unbounded));
+                let mut remaining_entries =
+                    sending.entries.range::<_, str>((start, Bound::Unbounded));
                 let mut records = Vec::new();
                 let mut bytes = 0;
-                let mut last = true;
-                for (_, entry) in rest.by_ref() {
+                let mut is_last_chunk = true;
+                for (_, entry) in remaining_entries.by_ref() {
                     let Ok(record) = wire::encode_entry(entry, &self.cipher) else {
                         tracing::error!(key = %entry.key, "an entry cannot be encrypted");
                         return;
@@ -166,34 +183,36 @@ impl<L: LogStore> Core<L> {
                     bytes += record.len();
                     records.push(Bytes::from(record));
                     if bytes >= CHUNK_BYTES {
-                        last = rest.next().is_none();
+                        is_last_chunk = remaining_entries.next().is_none();
                         break;
                     }
                 }
-                (Some(records), last)
+                (Some(records), is_last_chunk)
             }
         };
-        self.outbox.push((from, PeerMessage::Chunk { position, after, records, last }));
+        self.outbox
+            .push((from, PeerMessage::Chunk { position, after, records, last: is_last_chunk }));
     }
 
     /// Takes a chunk of records.
-    pub(super) fn on_chunk(
+    pub(super) fn on_snapshot_chunk(
         &mut self,
         from: u64,
         position: Position,
         after: Option<String>,
         records: Option<Vec<Bytes>>,
-        last: bool,
+        is_last_chunk: bool,
     ) {
-        let Some(incoming) = &mut self.incoming else { return };
-        let newest = incoming.entries.get_max().map(|(key, _)| key.to_string());
-        if incoming.from != from || incoming.meta.applied.position != position || newest != after {
+        let Some(incoming) = &mut self.incoming_snapshot else { return };
+        let last_key = incoming.entries.get_max().map(|(key, _)| key.to_string());
+        if incoming.from != from || incoming.meta.applied.position != position || last_key != after
+        {
             // The answer to a repeated pull, or to an older offer.
             return;
         }
         let Some(records) = records else {
             // The leader has dropped it and will offer another.
-            self.incoming = None;
+            self.incoming_snapshot = None;
             return;
         };
         for record in records {
@@ -209,17 +228,19 @@ impl<L: LogStore> Core<L> {
                 }
                 Err(error) => {
                     tracing::warn!(%error, from, "a record of a snapshot cannot be decoded");
-                    self.incoming = None;
+                    self.incoming_snapshot = None;
                     return;
                 }
             }
         }
-        if last { self.verify_snapshot() } else { self.pull() }
+        if is_last_chunk { self.verify_snapshot() } else { self.pull_next_chunk() }
     }
 
     /// Checks the received records against the summary, and passes the offer to Raft.
     fn verify_snapshot(&mut self) {
-        let Some(IncomingSnapshot { from, offer, meta, entries, .. }) = self.incoming.take() else {
+        let Some(IncomingSnapshot { from, offer, meta, entries, .. }) =
+            self.incoming_snapshot.take()
+        else {
             return;
         };
         let machine = StateMachine::restore(entries, meta.revision);
@@ -227,7 +248,7 @@ impl<L: LogStore> Core<L> {
             tracing::warn!(from, "the records of a snapshot do not match its summary");
             return;
         }
-        self.received = Some(ReceivedSnapshot { meta, machine });
+        self.received_snapshot = Some(ReceivedSnapshot { meta, machine });
         // Raft installs it, or ignores it if it is outdated.
         self.node.step(offer);
     }
@@ -235,46 +256,49 @@ impl<L: LogStore> Core<L> {
     /// Replaces the applied state by the received one, after log and saved
     /// state.
     pub(super) fn install_snapshot(&mut self, position: Position) {
-        let Some(received) = self.received.take() else { return };
+        let Some(received) = self.received_snapshot.take() else { return };
         tracing::info!(index = position.index, "installed a snapshot");
         self.machine = received.machine;
         self.applied = received.meta.applied;
         self.retention.restart(position);
         self.fail_sent_proposals();
-        self.publish(Vec::new(), std::time::Duration::ZERO, true);
+        self.publish_applied_state(Vec::new(), std::time::Duration::ZERO, true);
         self.node.advance_apply(position.index);
     }
 
     /// Repeats a lost pull, and ends the transfers that the other side has given up.
-    pub(super) fn retry_snapshots(&mut self) {
-        if let Some(mut incoming) = self.incoming.take()
+    pub(super) fn retry_snapshot_transfers(&mut self) {
+        if let Some(mut incoming) = self.incoming_snapshot.take()
             && self.tick_transfer(incoming.from, &mut incoming.wait)
         {
-            let Wait { heartbeats, previous, .. } = self.incoming.insert(incoming).wait;
-            if heartbeats >= PULL_HEARTBEATS + previous / 2 {
-                self.pull();
+            // After a slow chunk, wait for more heartbeats before assuming a loss.
+            let wait = &self.incoming_snapshot.insert(incoming).wait;
+            if wait.heartbeats >= PULL_RETRY_HEARTBEATS + wait.previous_wait_ticks / 2 {
+                self.pull_next_chunk();
             }
         }
-        for (id, mut sending) in std::mem::take(&mut self.outgoing.0) {
+        for (id, mut sending) in std::mem::take(&mut self.outgoing_snapshots.0) {
             if !self.node.is_sending_snapshot(id) {
                 continue;
             }
             let wait = &mut sending.wait;
-            if self.tick_transfer(id, wait) && wait.heartbeats < OFFER_HEARTBEATS + wait.previous {
-                self.outgoing.0.insert(id, sending);
+            if self.tick_transfer(id, wait)
+                && wait.heartbeats < OFFER_TIMEOUT_HEARTBEATS + wait.previous_wait_ticks
+            {
+                self.outgoing_snapshots.0.insert(id, sending);
             } else {
-                self.node.snapshot_failed(id);
+                self.node.report_snapshot_failure(id);
             }
         }
     }
 
     /// Advances a wait by a tick. Returns false after too long a silence.
-    fn tick_transfer(&self, peer: u64, wait: &mut Wait) -> bool {
-        wait.heartbeats += u64::from(self.was_just_heard(peer));
-        let is_silent = self.ticks >= wait.since + SILENT_TICKS;
-        if is_silent {
+    fn tick_transfer(&self, peer: u64, wait: &mut TransferWait) -> bool {
+        wait.heartbeats += u64::from(self.was_heard_in_last_tick(peer));
+        let has_timed_out = self.ticks >= wait.start_tick + TRANSFER_TIMEOUT_TICKS;
+        if has_timed_out {
             tracing::warn!(peer, "the transfer of a snapshot stands still and is given up");
         }
-        !is_silent
+        !has_timed_out
     }
 }

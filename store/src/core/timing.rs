@@ -19,13 +19,13 @@ use super::TICK;
 pub(crate) const DEFAULT_ELECTION_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Factor between a delay and the time-out that tolerates it.
-const MARGIN: u64 = 3;
+const DELAY_TO_TIMEOUT_FACTOR: u64 = 3;
 
 /// Greatest factor between the time-out and the configured one.
-const LONGEST: u64 = 10;
+const MAX_TIMEOUT_FACTOR: u64 = 10;
 
 /// Ticks in which a remembered delay shrinks by one tick.
-const FADE: u64 = 30;
+const DELAY_DECAY_TICKS: u64 = 30;
 
 /// Converts a time to ticks, rounded down.
 pub(crate) const fn ticks_of(time: Duration) -> u64 {
@@ -33,59 +33,66 @@ pub(crate) const fn ticks_of(time: Duration) -> u64 {
 }
 
 /// Election time-out in ticks up to which requests keep their configured time-out.
-const USUAL_REQUESTS: u64 = 25;
+const REQUEST_SCALING_THRESHOLD_TICKS: u64 = 25;
 
 /// The time-out of a request, in any unit, at this election time-out. It grows because a write
 /// through a follower can wait for a dozen slow syncs.
 pub(crate) fn request_timeout(configured: u64, election_timeout: u64) -> u64 {
-    configured.saturating_mul(election_timeout.max(USUAL_REQUESTS)) / USUAL_REQUESTS
+    configured.saturating_mul(election_timeout.max(REQUEST_SCALING_THRESHOLD_TICKS))
+        / REQUEST_SCALING_THRESHOLD_TICKS
 }
 
 /// One member's election time-out. All numbers are ticks.
 #[derive(Debug)]
 pub(super) struct Timing {
-    configured: u64,
+    configured_timeout: u64,
     /// The longest recent delay, and the tick at which it ended.
-    delay: u64,
-    delay_at: u64,
+    longest_delay: u64,
+    delay_ended_at: u64,
     /// Time in syncs since the last tick, during which no ticks arrive.
-    syncing: u64,
+    ticks_in_syncs: u64,
 }
 
 impl Timing {
     pub(super) fn new(election_timeout: Duration) -> Self {
-        let configured = ticks_of(election_timeout.max(DEFAULT_ELECTION_TIMEOUT));
-        Self { configured, delay: 0, delay_at: 0, syncing: 0 }
+        let configured_timeout = ticks_of(election_timeout.max(DEFAULT_ELECTION_TIMEOUT));
+        Self { configured_timeout, longest_delay: 0, delay_ended_at: 0, ticks_in_syncs: 0 }
     }
 
     /// The time-out at tick `now`, after this number of failed elections.
     pub(super) fn timeout(&self, now: u64, failed_elections: u64) -> u64 {
-        let tolerant = self.configured.max(MARGIN * self.faded_delay(now));
-        (tolerant << failed_elections.min(LONGEST)).min(LONGEST * self.configured)
+        let timeout_for_delay = DELAY_TO_TIMEOUT_FACTOR * self.decayed_delay(now);
+        let base_timeout = self.configured_timeout.max(timeout_for_delay);
+        // Each failed election doubles the timeout.
+        let doublings = failed_elections.min(MAX_TIMEOUT_FACTOR);
+        let max_timeout = MAX_TIMEOUT_FACTOR * self.configured_timeout;
+        (base_timeout << doublings).min(max_timeout)
     }
 
     /// Notes a delay that has ended at tick `now`.
-    pub(super) fn note_delay(&mut self, now: u64, delay: u64) {
+    pub(super) fn record_delay(&mut self, now: u64, delay: u64) {
         // A single long pause, such as a suspended machine's, only triples the time-out.
-        let delay = delay.min(self.timeout(now, 0)).min(LONGEST * self.configured / MARGIN);
-        if delay > self.faded_delay(now) {
-            (self.delay, self.delay_at) = (delay, now);
+        let max_delay = MAX_TIMEOUT_FACTOR * self.configured_timeout / DELAY_TO_TIMEOUT_FACTOR;
+        let delay = delay.min(self.timeout(now, 0)).min(max_delay);
+        if delay > self.decayed_delay(now) {
+            self.longest_delay = delay;
+            self.delay_ended_at = now;
         }
     }
 
     /// Notes a sync that has ended at tick `now`.
     pub(super) fn note_sync(&mut self, now: u64, took: u64) {
-        self.note_delay(now, took);
-        self.syncing = (self.syncing + took).min(self.timeout(now, 0));
+        self.record_delay(now, took);
+        self.ticks_in_syncs = (self.ticks_in_syncs + took).min(self.timeout(now, 0));
     }
 
     /// The time that a new tick stands for: itself and the syncs before it, but no suspension.
     pub(super) fn take_elapsed(&mut self) -> u64 {
-        std::mem::take(&mut self.syncing).max(1)
+        std::mem::take(&mut self.ticks_in_syncs).max(1)
     }
 
-    fn faded_delay(&self, now: u64) -> u64 {
-        self.delay.saturating_sub((now - self.delay_at) / FADE)
+    fn decayed_delay(&self, now: u64) -> u64 {
+        self.longest_delay.saturating_sub((now - self.delay_ended_at) / DELAY_DECAY_TICKS)
     }
 }
 
@@ -108,7 +115,7 @@ mod tests {
         ];
         for (name, seconds, delays, now, failed_elections, expected) in cases {
             let mut timing = Timing::new(Duration::from_secs(seconds));
-            delays.iter().for_each(|delay| timing.note_delay(0, *delay));
+            delays.iter().for_each(|delay| timing.record_delay(0, *delay));
             assert_eq!(timing.timeout(now, failed_elections), expected, "{name}");
         }
     }

@@ -10,9 +10,12 @@ use std::time::SystemTime;
 
 use raft::eraftpb::{ConfChangeType, ConfState, Entry, EntryType};
 
-use super::backup::apply_planned;
-use super::{StoreConfig, adopt_received, disk, first_revision, force, log_failure, open};
-use crate::driver::Parts;
+use super::backup::apply_planned_writes;
+use super::{
+    StoreConfig, adopt_received_snapshot, disk_error, first_revision_after_recovery, force,
+    log_to_store_error, open,
+};
+use crate::driver::DriverParts;
 use crate::encryption::Cipher;
 use crate::log::engine::EngineLog;
 use crate::log::{LogStore, Position};
@@ -34,37 +37,45 @@ pub fn advance_revisions_with(
     stores: &[(StoreConfig, Vec<[u8; 32]>)],
     plan: &mut dyn FnMut(&Snapshot) -> Result<Vec<Write>, StoreError>,
 ) -> Result<(), StoreError> {
-    let opened = stores.iter().map(|(config, other_keys)| Replayed::open(config, other_keys));
-    let mut all = opened.collect::<Result<Vec<_>, _>>()?;
+    let opened = stores.iter().map(|(config, other_keys)| ReplayedStore::open(config, other_keys));
+    let mut replayed = opened.collect::<Result<Vec<_>, _>>()?;
 
     // A store that a restore has left behind, or that still awaits its group, stays as it is.
-    let group = all.iter().max_by_key(|one| one.machine.revision()).map(|one| one.members.group);
-    all.retain(|one| Some(one.members.group) == group);
-    let Some(best) = all.iter().max_by_key(|one| (one.position.term, one.position.index)) else {
+    let group = replayed
+        .iter()
+        .max_by_key(|store| store.machine.revision())
+        .map(|store| store.members.group);
+    replayed.retain(|store| Some(store.members.group) == group);
+    let Some(most_current) =
+        replayed.iter().max_by_key(|store| (store.position.term, store.position.index))
+    else {
         return Ok(());
     };
 
     // Beyond all logs, so that the snapshot replaces each of them.
-    let index = all.iter().map(|one| one.position.index).max().unwrap_or(0).saturating_add(1);
-    let position = Position { index, term: best.position.term };
-    let mut machine =
-        StateMachine::restore(best.machine.entries().clone(), best.machine.revision());
-    apply_planned(&mut machine, plan)?;
-    let revision = first_revision(machine.revision(), SystemTime::now());
-    let applied = Applied { position, members: Arc::new(best.members.clone()) };
-    let meta = Meta::of(&machine, applied, revision);
-    for one in all.iter_mut().filter(|one| meta.applied.members.contains(one.member)) {
-        let snapshots = one.dir.join("snapshot");
-        snapshot_file::receive(&snapshots, &meta, machine.entries(), &one.cipher)
-            .map_err(|error| disk(&snapshots, &error))?;
-        adopt_received(one.dir, &one.cipher, &mut one.log)?;
-        one.log.close().map_err(|error| log_failure(one.dir, &error))?;
+    let highest_index = replayed.iter().map(|store| store.position.index).max().unwrap_or(0);
+    let index = highest_index.saturating_add(1);
+    let position = Position { index, term: most_current.position.term };
+    let mut machine = StateMachine::restore(
+        most_current.machine.entries().clone(),
+        most_current.machine.revision(),
+    );
+    apply_planned_writes(&mut machine, plan)?;
+    let revision = first_revision_after_recovery(machine.revision(), SystemTime::now());
+    let applied = Applied { position, members: Arc::new(most_current.members.clone()) };
+    let meta = Meta::from_machine(&machine, applied, revision);
+    for store in replayed.iter_mut().filter(|store| meta.applied.members.contains(store.member)) {
+        let snapshot_dir = store.dir.join("snapshot");
+        snapshot_file::write_received(&snapshot_dir, &meta, machine.entries(), &store.cipher)
+            .map_err(|error| disk_error(&snapshot_dir, &error))?;
+        adopt_received_snapshot(store.dir, &store.cipher, &mut store.log)?;
+        store.log.close().map_err(|error| log_to_store_error(store.dir, &error))?;
     }
     Ok(())
 }
 
 /// A member's store with its whole log applied, committed or not.
-struct Replayed<'a> {
+struct ReplayedStore<'a> {
     dir: &'a Path,
     cipher: Arc<Cipher>,
     member: u64,
@@ -75,16 +86,17 @@ struct Replayed<'a> {
     _lock: Option<std::fs::File>,
 }
 
-impl<'a> Replayed<'a> {
+impl<'a> ReplayedStore<'a> {
     fn open(config: &'a StoreConfig, other_keys: &[[u8; 32]]) -> Result<Self, StoreError> {
         let dir = &config.dir;
-        let cipher = Cipher::with_others(&config.encryption_key, other_keys);
-        let cipher = Arc::new(cipher.map_err(|error| disk(dir, &error))?);
-        let Parts { member, log, mut machine, applied, lock, .. } = open(config, cipher.clone())?;
+        let cipher = Cipher::with_decryption_keys(&config.encryption_key, other_keys);
+        let cipher = Arc::new(cipher.map_err(|error| disk_error(dir, &error))?);
+        let DriverParts { member, log, mut machine, applied, lock, .. } =
+            open(config, cipher.clone())?;
         let mut position = applied.position;
         let mut members = Members::clone(&applied.members);
-        force::replay(&log, &cipher, &mut machine, &mut position, |entry| {
-            if let Some(changed) = members_after(&members, entry) {
+        force::replay_log(&log, &cipher, &mut machine, &mut position, |entry| {
+            if let Some(changed) = members_after_entry(&members, entry) {
                 members = changed;
             }
         })?;
@@ -93,17 +105,17 @@ impl<'a> Replayed<'a> {
 }
 
 /// The members after an entry that changes them. A stopped group needs no joint consensus.
-fn members_after(members: &Members, entry: &Entry) -> Option<Members> {
+fn members_after_entry(members: &Members, entry: &Entry) -> Option<Members> {
     if entry.get_entry_type() != EntryType::EntryConfChangeV2 {
         return None;
     }
     let mut conf = ConfState::from((members.voters.clone(), members.learners.clone()));
     if entry.context.is_empty() {
-        return Some(members.follow(&conf, None));
+        return Some(members.after_conf_change(&conf, None));
     }
     let change = Proposal::decode(&entry.context).ok()?.change;
-    let (_, planned) = members.plan(change.clone()).ok()?;
-    for step in planned.get_changes() {
+    let (_, conf_change) = members.plan_change(change.clone()).ok()?;
+    for step in conf_change.get_changes() {
         conf.voters.retain(|id| *id != step.node_id);
         conf.learners.retain(|id| *id != step.node_id);
         match step.get_change_type() {
@@ -112,5 +124,5 @@ fn members_after(members: &Members, entry: &Entry) -> Option<Members> {
             ConfChangeType::RemoveNode => {}
         }
     }
-    Some(members.follow(&conf, Some(&change)))
+    Some(members.after_conf_change(&conf, Some(&change)))
 }

@@ -24,10 +24,13 @@ use raft::eraftpb::HardState;
 use ring::digest::{Context, SHA256};
 
 use super::recovery;
-use super::{FIRST_MEMBER, RESTORING, REVISION_GAP, StoreConfig, first_revision, write_format};
-use crate::encryption::{Cipher, EncryptionError, hex, key_id};
+use super::{
+    FIRST_MEMBER, RESTORING_FILE, REVISION_GAP, StoreConfig, first_revision_after_recovery,
+    write_format,
+};
+use crate::encryption::{Cipher, EncryptionError, fingerprint_to_key_id, key_id};
 use crate::log::engine::{EngineLog, write_durably};
-use crate::log::{FIRST, LogStore, Position};
+use crate::log::{FIRST_POSITION, LogStore, Position};
 use crate::members::Members;
 use crate::state::Meta;
 use crate::state::snapshot_file::{self, SnapshotError};
@@ -39,10 +42,10 @@ use crate::wire::{self, Kind, WireError, put_bytes, put_u64, put_u128};
 /// First word of every backup, and the version that this program reads and
 /// writes.
 const MAGIC: &str = "skiff-backup";
-const FORMAT: u32 = 1;
+const FORMAT_VERSION: u32 = 1;
 
 /// Maximum length of the first line.
-const MAX_TITLE: usize = 64;
+const MAX_FIRST_LINE_BYTES: usize = 64;
 
 /// Minimum size of a piece; the last entry may exceed it.
 const PIECE_BYTES: usize = 64 << 10;
@@ -87,16 +90,16 @@ pub struct Backup {
     digest: u128,
     cipher: Arc<Cipher>,
     recovery_key_id: Option<String>,
-    sum: Context,
-    next: Next,
+    checksum: Context,
+    next_piece: NextPiece,
 }
 
-enum Next {
-    Head,
+enum NextPiece {
+    Header,
     /// Entries from this key on.
     Entries(Key),
-    Tail,
-    Nothing,
+    Trailer,
+    Finished,
 }
 
 impl Backup {
@@ -109,18 +112,25 @@ impl Backup {
     ) -> Result<Self, EncryptionError> {
         let mut entries = snapshot.entries().clone();
         let revision = snapshot.revision();
-        if let Some(stale) = entries.remove(recovery::KEY) {
+        if let Some(stale) = entries.remove(recovery::ENTRY_KEY) {
             digest = digest.wrapping_sub(entry_digest(&stale));
         }
         if let Some((key, data)) = &recovery {
-            let entry = recovery::entry(key, data, revision)?;
+            let entry = recovery::new_recovery_entry(key, data, revision)?;
             digest = digest.wrapping_add(entry_digest(&entry));
             entries.insert(entry.key.clone(), Arc::new(entry));
         }
         let recovery_key_id = recovery.map(|(key, _)| key_id(&key));
         let snapshot = Snapshot::new(entries, revision);
-        let sum = Context::new(&SHA256);
-        Ok(Self { snapshot, digest, cipher, recovery_key_id, sum, next: Next::Head })
+        let checksum = Context::new(&SHA256);
+        Ok(Self {
+            snapshot,
+            digest,
+            cipher,
+            recovery_key_id,
+            checksum,
+            next_piece: NextPiece::Header,
+        })
     }
 
     /// Content of the backup.
@@ -134,33 +144,33 @@ impl Backup {
         self.recovery_key_id.as_deref()
     }
 
-    fn head(&self) -> Vec<u8> {
-        let mut piece = format!("{MAGIC} {FORMAT}\n").into_bytes();
-        let head = wire::frame(Kind::BackupHead, |out| {
-            out.extend_from_slice(&self.cipher.fingerprint());
+    fn encode_header(&self) -> Vec<u8> {
+        let mut piece = format!("{MAGIC} {FORMAT_VERSION}\n").into_bytes();
+        let header = wire::frame(Kind::BackupHead, |out| {
+            out.extend_from_slice(&self.cipher.current_fingerprint());
             put_u64(out, self.snapshot.revision().0);
             put_u64(out, self.snapshot.len() as u64);
             put_u128(out, self.digest);
         });
-        put_bytes(&mut piece, &head);
+        put_bytes(&mut piece, &header);
         piece
     }
 
     /// Returns entries from `from` on, and the start of the next piece.
-    fn entries(&self, from: Key) -> Result<(Vec<u8>, Next), EncryptionError> {
+    fn encode_entries_from(&self, from: Key) -> Result<(Vec<u8>, NextPiece), EncryptionError> {
         let mut piece = Vec::with_capacity(PIECE_BYTES + (PIECE_BYTES >> 2));
-        let rest = KeyRange { start: from, end: None };
-        for entry in state_machine::range(self.snapshot.entries(), &rest) {
+        let remaining_keys = KeyRange { start: from, end: None };
+        for entry in state_machine::entries_in_range(self.snapshot.entries(), &remaining_keys) {
             if piece.len() >= PIECE_BYTES {
-                return Ok((piece, Next::Entries(entry.key.clone())));
+                return Ok((piece, NextPiece::Entries(entry.key.clone())));
             }
             put_bytes(&mut piece, &wire::encode_entry(entry, &self.cipher)?);
         }
-        Ok((piece, Next::Tail))
+        Ok((piece, NextPiece::Trailer))
     }
 
-    fn tail(&self) -> Vec<u8> {
-        let sum = self.sum.clone().finish();
+    fn encode_trailer(&self) -> Vec<u8> {
+        let sum = self.checksum.clone().finish();
         let mut piece = Vec::new();
         put_bytes(
             &mut piece,
@@ -174,17 +184,17 @@ impl Iterator for Backup {
     type Item = Result<Bytes, StoreError>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        let (piece, next) = match std::mem::replace(&mut self.next, Next::Nothing) {
-            Next::Head => (self.head(), Next::Entries(Key::from(""))),
-            Next::Entries(from) => match self.entries(from) {
+        let (piece, next) = match std::mem::replace(&mut self.next_piece, NextPiece::Finished) {
+            NextPiece::Header => (self.encode_header(), NextPiece::Entries(Key::from(""))),
+            NextPiece::Entries(from) => match self.encode_entries_from(from) {
                 Ok(piece) => piece,
                 Err(error) => return Some(Err(StoreError::Invalid(error.to_string()))),
             },
-            Next::Tail => (self.tail(), Next::Nothing),
-            Next::Nothing => return None,
+            NextPiece::Trailer => (self.encode_trailer(), NextPiece::Finished),
+            NextPiece::Finished => return None,
         };
-        self.sum.update(&piece);
-        self.next = next;
+        self.checksum.update(&piece);
+        self.next_piece = next;
         Some(Ok(piece.into()))
     }
 }
@@ -199,13 +209,14 @@ pub fn plain_entries(
     file: &Path,
     visit: &mut dyn FnMut(&str, &[u8]),
 ) -> Result<Contents, BackupError> {
-    Ok(scan(file, visit)?.0)
+    let (contents, _recovery_entry) = scan_unencrypted_entries(file, visit)?;
+    Ok(contents)
 }
 
 /// Verifies that a file can be restored with one of these encryption keys. Writes nothing.
 pub fn verify(file: &Path, keys: &[[u8; 32]]) -> Result<Contents, BackupError> {
-    let cipher = keys.first().and_then(|first| Cipher::with_others(first, keys).ok());
-    let machine = load(file, &cipher.ok_or(BackupError::Key)?)?;
+    let cipher = keys.first().and_then(|first| Cipher::with_decryption_keys(first, keys).ok());
+    let machine = load_backup(file, &cipher.ok_or(BackupError::Key)?)?;
     Ok(Contents { revision: machine.revision(), keys: machine.entries().len() as u64 })
 }
 
@@ -243,142 +254,152 @@ pub fn restore_with_writes(
     used: Revision,
     plan: &mut dyn FnMut(&Snapshot) -> Result<Vec<Write>, StoreError>,
 ) -> Result<Contents, BackupError> {
-    let revision = |saved: Revision| first_revision(saved.max(used), SystemTime::now());
-    restore_at(config, other_keys, file, revision, plan)
+    let choose_revision =
+        |saved: Revision| first_revision_after_recovery(saved.max(used), SystemTime::now());
+    restore_at_revision(config, other_keys, file, choose_revision, plan)
 }
 
 /// Like [`restore_after`], but always continues [`REVISION_GAP`] after the backup. So it
 /// suits only clients that have seen no other restore.
 pub fn restore(config: &StoreConfig, file: &Path) -> Result<Contents, BackupError> {
-    let revision = |saved: Revision| Revision(saved.0 + REVISION_GAP);
-    restore_at(config, &[], file, revision, &mut |_| Ok(Vec::new()))
+    let choose_revision = |saved: Revision| Revision(saved.0 + REVISION_GAP);
+    restore_at_revision(config, &[], file, choose_revision, &mut |_| Ok(Vec::new()))
 }
 
-fn restore_at(
+fn restore_at_revision(
     config: &StoreConfig,
     other_keys: &[[u8; 32]],
     file: &Path,
-    revision: impl FnOnce(Revision) -> Revision,
+    choose_revision: impl FnOnce(Revision) -> Revision,
     plan: &mut dyn FnMut(&Snapshot) -> Result<Vec<Write>, StoreError>,
 ) -> Result<Contents, BackupError> {
     let dir = &config.dir;
-    let broken = |error: std::io::Error| failed(dir, &error);
-    let unfinished = dir.join(RESTORING);
-    let parts = ["FORMAT", "MEMBER", "log", "snapshot", "state"].map(|name| dir.join(name));
-    if !unfinished.exists() && parts.iter().any(|part| part.symlink_metadata().is_ok()) {
+    let to_backup_error = |error: std::io::Error| backup_disk_error(dir, &error);
+    let restoring_marker = dir.join(RESTORING_FILE);
+    let store_paths = ["FORMAT", "MEMBER", "log", "snapshot", "state"].map(|name| dir.join(name));
+    if !restoring_marker.exists() && store_paths.iter().any(|path| path.symlink_metadata().is_ok())
+    {
         return Err(BackupError::Exists(dir.clone()));
     }
-    let cipher =
-        Cipher::with_others(&config.encryption_key, other_keys).map_err(|_| BackupError::Key)?;
-    let mut machine = load(file, &cipher)?;
+    let cipher = Cipher::with_decryption_keys(&config.encryption_key, other_keys)
+        .map_err(|_| BackupError::Key)?;
+    let mut machine = load_backup(file, &cipher)?;
     let saved_revision = machine.revision();
-    apply_planned(&mut machine, plan).map_err(|error| failed(dir, &error))?;
-    std::fs::create_dir_all(dir).and_then(|()| skiff_files::sync_parent(dir)).map_err(broken)?;
-    write_durably(&unfinished, b"").map_err(broken)?;
-    parts.iter().try_for_each(|part| skiff_files::remove_tree(part)).map_err(broken)?;
-    build(dir, &machine, &cipher, revision(machine.revision()))?;
-    std::fs::remove_file(&unfinished).map_err(broken)?;
-    skiff_files::sync_parent(&unfinished).map_err(broken)?;
+    apply_planned_writes(&mut machine, plan).map_err(|error| backup_disk_error(dir, &error))?;
+    std::fs::create_dir_all(dir)
+        .and_then(|()| skiff_files::sync_parent(dir))
+        .map_err(to_backup_error)?;
+    write_durably(&restoring_marker, b"").map_err(to_backup_error)?;
+    store_paths
+        .iter()
+        .try_for_each(|path| skiff_files::remove_tree(path))
+        .map_err(to_backup_error)?;
+    write_store_files(dir, &machine, &cipher, choose_revision(machine.revision()))?;
+    std::fs::remove_file(&restoring_marker).map_err(to_backup_error)?;
+    skiff_files::sync_parent(&restoring_marker).map_err(to_backup_error)?;
     Ok(Contents { revision: saved_revision, keys: machine.entries().len() as u64 })
 }
 
 /// Applies the writes that `plan` returns for the state of `machine`.
-pub(super) fn apply_planned(
+pub(super) fn apply_planned_writes(
     machine: &mut StateMachine,
     plan: &mut dyn FnMut(&Snapshot) -> Result<Vec<Write>, StoreError>,
 ) -> Result<(), StoreError> {
     let writes = plan(&Snapshot::new(machine.entries().clone(), machine.revision()))?;
     // The term is not compared, because the transaction has no conditions.
-    machine.apply_in_term(Txn { writes, ..Txn::default() }, FIRST.term).map(drop)
+    machine.apply_in_term(Txn { writes, ..Txn::default() }, FIRST_POSITION.term).map(drop)
 }
 
 /// Writes the files of a store that has applied one entry and dropped its log
 /// up to there. So the snapshot is required, and its loss is detected.
-fn build(
+fn write_store_files(
     dir: &Path,
     machine: &StateMachine,
     cipher: &Cipher,
     revision: Revision,
 ) -> Result<(), BackupError> {
-    let broken = |error: &dyn std::fmt::Display| failed(dir, error);
-    let snapshots = dir.join("snapshot");
-    std::fs::create_dir_all(&snapshots).map_err(|error| broken(&error))?;
-    write_format(dir, cipher).map_err(|error| broken(&error))?;
+    let to_backup_error = |error: &dyn std::fmt::Display| backup_disk_error(dir, error);
+    let snapshot_dir = dir.join("snapshot");
+    std::fs::create_dir_all(&snapshot_dir).map_err(|error| to_backup_error(&error))?;
+    write_format(dir, cipher).map_err(|error| to_backup_error(&error))?;
     // Another number, so that members of the old group refuse this one.
-    let members = Members { group: rand::random(), ..Members::single(FIRST_MEMBER) };
-    let position = Position { index: FIRST.index + 1, term: FIRST.term };
-    let mut log = EngineLog::open(&dir.join("log")).map_err(|error| broken(&error))?;
+    let members = Members { group: rand::random(), ..Members::with_single_voter(FIRST_MEMBER) };
+    let position = Position { index: FIRST_POSITION.index + 1, term: FIRST_POSITION.term };
+    let mut log = EngineLog::open(&dir.join("log")).map_err(|error| to_backup_error(&error))?;
     let hard_state =
         HardState { term: position.term, commit: position.index, ..HardState::default() };
     log.initialize(&members)
         .and_then(|()| log.reset(position, &hard_state))
         .and_then(|()| log.close())
-        .map_err(|error| broken(&error))?;
-    let meta = Meta::of(machine, Applied { position, members: Arc::new(members) }, revision);
-    snapshot_file::write(&snapshots, &meta, machine.entries(), cipher)
+        .map_err(|error| to_backup_error(&error))?;
+    let meta =
+        Meta::from_machine(machine, Applied { position, members: Arc::new(members) }, revision);
+    snapshot_file::write(&snapshot_dir, &meta, machine.entries(), cipher)
         .and_then(|_| Ok(File::open(dir)?.sync_all()?))
-        .map_err(|error| broken(&error))
+        .map_err(|error| to_backup_error(&error))
 }
 
 /// Like [`plain_entries`], and returns the recovery entry, which is no part of the contents.
-pub(super) fn scan(
+pub(super) fn scan_unencrypted_entries(
     file: &Path,
     visit: &mut dyn FnMut(&str, &[u8]),
 ) -> Result<(Contents, Option<Entry>), BackupError> {
-    let (mut records, Head { mut contents, .. }) = Records::open(file)?;
+    let (mut records, BackupHeader { mut contents, .. }) = RecordReader::open(file)?;
     let mut recovery = None;
     for _ in 0..contents.keys {
-        match wire::decode_plain_entry(&records.next()?)? {
-            Some(entry) if &*entry.key == recovery::KEY => recovery = Some(entry),
+        match wire::decode_plain_entry(&records.next_record()?)? {
+            Some(entry) if &*entry.key == recovery::ENTRY_KEY => recovery = Some(entry),
             Some(entry) => visit(&entry.key, &entry.value),
             None => {}
         }
     }
-    records.end()?;
+    records.check_trailer()?;
     contents.keys -= u64::from(recovery.is_some());
     Ok((contents, recovery))
 }
 
 /// Reads and verifies all entries of a backup.
-fn load(file: &Path, cipher: &Cipher) -> Result<StateMachine, BackupError> {
-    let (mut records, head) = Records::open(file)?;
-    if !cipher.has(&hex(head.fingerprint)) {
+fn load_backup(file: &Path, cipher: &Cipher) -> Result<StateMachine, BackupError> {
+    let (mut records, header) = RecordReader::open(file)?;
+    if !cipher.has_key_id(&fingerprint_to_key_id(header.fingerprint)) {
         return Err(BackupError::Key);
     }
     let mut entries = Entries::new();
-    for _ in 0..head.contents.keys {
-        let entry = Arc::new(wire::decode_entry(&records.next()?, cipher)?);
+    for _ in 0..header.contents.keys {
+        let entry = Arc::new(wire::decode_entry(&records.next_record()?, cipher)?);
         entries.insert(entry.key.clone(), entry);
     }
-    records.end()?;
-    let mut machine = StateMachine::restore(entries, head.contents.revision);
+    records.check_trailer()?;
+    let mut machine = StateMachine::restore(entries, header.contents.revision);
     let count = machine.entries().len() as u64;
-    if (count, machine.digest()) != (head.contents.keys, head.digest) {
+    if (count, machine.digest()) != (header.contents.keys, header.digest) {
         return Err(BackupError::Damaged("its entries do not match its header".into()));
     }
-    machine.mirror(recovery::KEY, None, head.contents.revision);
+    machine.apply_external_change(recovery::ENTRY_KEY, None, header.contents.revision);
     Ok(machine)
 }
 
-struct Head {
+struct BackupHeader {
     fingerprint: [u8; 8],
     contents: Contents,
     digest: u128,
 }
 
 /// Reads the records of a backup in order.
-struct Records {
+struct RecordReader {
     file: BufReader<File>,
-    sum: Context,
+    checksum: Context,
 }
 
-impl Records {
-    fn open(path: &Path) -> Result<(Self, Head), BackupError> {
-        let file = File::open(path).map_err(|error| failed(path, &error))?;
-        let mut records =
-            Self { file: BufReader::with_capacity(256 << 10, file), sum: Context::new(&SHA256) };
-        records.title()?;
-        let record = records.next()?;
+impl RecordReader {
+    fn open(path: &Path) -> Result<(Self, BackupHeader), BackupError> {
+        let file = File::open(path).map_err(|error| backup_disk_error(path, &error))?;
+        let mut records = Self {
+            file: BufReader::with_capacity(256 << 10, file),
+            checksum: Context::new(&SHA256),
+        };
+        records.check_first_line()?;
+        let record = records.next_record()?;
         let mut reader = wire::open_frame(Kind::BackupHead, &record)?;
         let mut fingerprint = [0; 8];
         for byte in &mut fingerprint {
@@ -386,50 +407,50 @@ impl Records {
         }
         let contents = Contents { revision: Revision(reader.u64()?), keys: reader.u64()? };
         let digest = reader.u128()?;
-        reader.end()?;
-        Ok((records, Head { fingerprint, contents, digest }))
+        reader.expect_end()?;
+        Ok((records, BackupHeader { fingerprint, contents, digest }))
     }
 
     /// Reads the first line.
-    fn title(&mut self) -> Result<(), BackupError> {
+    fn check_first_line(&mut self) -> Result<(), BackupError> {
         let mut line = Vec::new();
         while line.last() != Some(&b'\n') {
             let mut byte = [0];
             match self.file.read_exact(&mut byte) {
-                Ok(()) if line.len() < MAX_TITLE => line.push(byte[0]),
+                Ok(()) if line.len() < MAX_FIRST_LINE_BYTES => line.push(byte[0]),
                 Err(error) if error.kind() != ErrorKind::UnexpectedEof => {
                     return Err(BackupError::Disk(error.to_string()));
                 }
                 _ => return Err(BackupError::NotABackup),
             }
         }
-        self.sum.update(&line);
+        self.checksum.update(&line);
         let line = String::from_utf8(line).map_err(|_| BackupError::NotABackup)?;
         let version = line.trim_end().strip_prefix(MAGIC).and_then(|rest| rest.strip_prefix(' '));
         match version.and_then(|version| version.parse().ok()) {
-            Some(FORMAT) => Ok(()),
+            Some(FORMAT_VERSION) => Ok(()),
             Some(version) => Err(BackupError::Newer(version)),
             None => Err(BackupError::NotABackup),
         }
     }
 
-    fn next(&mut self) -> Result<Vec<u8>, BackupError> {
-        let record = self.read()?;
-        self.sum.update(&(record.len() as u32).to_le_bytes());
-        self.sum.update(&record);
+    fn next_record(&mut self) -> Result<Vec<u8>, BackupError> {
+        let record = self.read_without_hashing()?;
+        self.checksum.update(&(record.len() as u32).to_le_bytes());
+        self.checksum.update(&record);
         Ok(record)
     }
 
     /// Checks the SHA-256 in the trailer, and that nothing follows it.
-    fn end(mut self) -> Result<(), BackupError> {
-        let tail = self.read()?;
-        let mut reader = wire::open_frame(Kind::BackupTail, &tail)?;
-        for expected in self.sum.finish().as_ref() {
+    fn check_trailer(mut self) -> Result<(), BackupError> {
+        let trailer = self.read_without_hashing()?;
+        let mut reader = wire::open_frame(Kind::BackupTail, &trailer)?;
+        for expected in self.checksum.finish().as_ref() {
             if reader.u8()? != *expected {
                 return Err(BackupError::Damaged("its checksum does not match".into()));
             }
         }
-        reader.end()?;
+        reader.expect_end()?;
         match self.file.read(&mut [0]) {
             Ok(0) => Ok(()),
             Ok(_) => Err(BackupError::Damaged("there is data after its end".into())),
@@ -437,8 +458,8 @@ impl Records {
         }
     }
 
-    fn read(&mut self) -> Result<Vec<u8>, BackupError> {
-        snapshot_file::get_record(&mut self.file).map_err(|error| match error {
+    fn read_without_hashing(&mut self) -> Result<Vec<u8>, BackupError> {
+        snapshot_file::read_record(&mut self.file).map_err(|error| match error {
             SnapshotError::Io(error) => BackupError::Disk(error.to_string()),
             SnapshotError::Record(error) => error.into(),
             SnapshotError::Damaged(reason) => BackupError::Damaged(reason.into()),
@@ -452,6 +473,6 @@ impl From<WireError> for BackupError {
     }
 }
 
-fn failed(path: &Path, error: &dyn std::fmt::Display) -> BackupError {
+fn backup_disk_error(path: &Path, error: &dyn std::fmt::Display) -> BackupError {
     BackupError::Disk(format!("{}: {error}", path.display()))
 }

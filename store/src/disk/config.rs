@@ -65,7 +65,7 @@ impl StoreConfig {
     /// Maximum size of the directory while live keys and values take
     /// `state_bytes`, however often they are written.
     pub fn disk_bound(&self, state_bytes: u64) -> u64 {
-        checkpointer::disk_bound(state_bytes, self.snapshot_log_bytes, self.kept_log_bytes)
+        checkpointer::max_disk_bytes(state_bytes, self.snapshot_log_bytes, self.kept_log_bytes)
     }
 }
 

@@ -19,7 +19,10 @@ use std::time::SystemTime;
 
 use raft::eraftpb::{Entry, EntryType};
 
-use super::{adopt_received, disk, first_revision, load_snapshot, load_tree, log_failure};
+use super::{
+    adopt_received_snapshot, disk_error, first_revision_after_recovery, load_snapshot, load_tree,
+    log_to_store_error,
+};
 use crate::encryption::Cipher;
 use crate::log::engine::{EngineLog, write_durably};
 use crate::log::{LogStore, Position};
@@ -33,25 +36,25 @@ use crate::wire;
 
 /// File that exists from the time that the flag took effect until a start
 /// without it.
-const FORCED: &str = "FORCED";
+const FORCED_FILE: &str = "FORCED";
 
 /// Entries replayed at once.
-const PAGE: u64 = 1024;
+const REPLAY_PAGE_ENTRIES: u64 = 1024;
 
-/// Starts a new group if `flag` is set and has not taken effect yet.
-pub(super) fn follow_flag(
-    flag: bool,
+/// Starts a new group if `force_new_group` is set and has not taken effect yet.
+pub(super) fn force_new_group_once(
+    force_new_group: bool,
     dir: &Path,
     member: u64,
     bootstrap: &Members,
     log: &mut EngineLog,
     cipher: &Arc<Cipher>,
 ) -> Result<(), StoreError> {
-    let note = dir.join(FORCED);
-    match (flag, note.exists()) {
+    let marker = dir.join(FORCED_FILE);
+    match (force_new_group, marker.exists()) {
         (true, false) => {
-            begin_group(dir, member, bootstrap, log, cipher)?;
-            write_durably(&note, b"").map_err(|error| disk(&note, &error))
+            start_new_group(dir, member, bootstrap, log, cipher)?;
+            write_durably(&marker, b"").map_err(|error| disk_error(&marker, &error))
         }
         (true, true) => {
             tracing::warn!(
@@ -60,41 +63,41 @@ pub(super) fn follow_flag(
             );
             Ok(())
         }
-        (false, true) => std::fs::remove_file(&note).map_err(|error| disk(&note, &error)),
+        (false, true) => std::fs::remove_file(&marker).map_err(|error| disk_error(&marker, &error)),
         (false, false) => Ok(()),
     }
 }
 
 /// Makes `member` the only member of a new group.
-fn begin_group(
+fn start_new_group(
     dir: &Path,
     member: u64,
     bootstrap: &Members,
     log: &mut EngineLog,
     cipher: &Arc<Cipher>,
 ) -> Result<(), StoreError> {
-    let snapshots = dir.join("snapshot");
+    let snapshot_dir = dir.join("snapshot");
     let mut tree = TreeState::new(&dir.join("state"), cipher.clone());
     let loaded = match load_tree(&mut tree, log)? {
         Some(loaded) => loaded,
-        None => load_snapshot(&snapshots, log, bootstrap.clone(), cipher)?,
+        None => load_snapshot(&snapshot_dir, log, bootstrap.clone(), cipher)?,
     };
     let mut machine = loaded.machine;
     let old = loaded.applied;
-    let applied = new_group(member, log, cipher, &mut machine, &old, rand::random())?;
+    let applied = replay_into_new_group(member, log, cipher, &mut machine, &old, rand::random())?;
     let index = applied.position.index;
     // The lost members may have been ahead, and clients have seen their revisions.
-    let revision = first_revision(machine.revision(), SystemTime::now());
-    let meta = Meta::of(&machine, applied, revision);
+    let revision = first_revision_after_recovery(machine.revision(), SystemTime::now());
+    let meta = Meta::from_machine(&machine, applied, revision);
     tracing::warn!(member, left = ?old.members.ids(), index, "beginning a new group of one");
-    snapshot_file::receive(&snapshots, &meta, machine.entries(), cipher)
-        .map_err(|error| disk(&snapshots, &error))?;
-    adopt_received(dir, cipher, log)
+    snapshot_file::write_received(&snapshot_dir, &meta, machine.entries(), cipher)
+        .map_err(|error| disk_error(&snapshot_dir, &error))?;
+    adopt_received_snapshot(dir, cipher, log)
 }
 
 /// Applies the whole log to `machine`, and returns the state of a group with
 /// `member` alone. `random` gives the group its number.
-pub(crate) fn new_group(
+pub(crate) fn replay_into_new_group(
     member: u64,
     log: &impl LogStore,
     cipher: &Cipher,
@@ -103,39 +106,40 @@ pub(crate) fn new_group(
     random: u32,
 ) -> Result<Applied, StoreError> {
     let mut position = old.position;
-    let old = &old.members;
-    if !old.contains(member) {
+    let old_members = &old.members;
+    if !old_members.contains(member) {
         return Err(StoreError::Membership(format!(
             "member {member} has not received anything of its group yet; use another member"
         )));
     }
-    replay(log, cipher, machine, &mut position, |_| {})?;
-    let mut members = Members::single(member);
+    replay_log(log, cipher, machine, &mut position, |_| {})?;
+    let mut members = Members::with_single_voter(member);
     // Never the old number.
-    members.group = old.group.wrapping_add(random.max(1).into());
-    members.last_id = old.last_id.max(old.ids().last().copied().unwrap_or(member));
-    members.contacts = old.contacts.clone();
+    members.group = old_members.group.wrapping_add(random.max(1).into());
+    members.last_id = old_members.last_id.max(old_members.ids().last().copied().unwrap_or(member));
+    members.contacts = old_members.contacts.clone();
     members.contacts.retain(|id, _| *id == member);
     Ok(Applied { position, members: Arc::new(members) })
 }
 
-/// Applies the transactions after `position`, and passes all other entries to `other`.
-pub(super) fn replay(
+/// Applies the transactions after `position`, and passes all other entries to `on_other_entry`.
+pub(super) fn replay_log(
     log: &impl LogStore,
     cipher: &Cipher,
     machine: &mut StateMachine,
     position: &mut Position,
-    mut other: impl FnMut(&Entry),
+    mut on_other_entry: impl FnMut(&Entry),
 ) -> Result<(), StoreError> {
     while position.index < log.last_index() {
         let low = position.index + 1;
-        let high = (low + PAGE).min(log.last_index() + 1);
-        let entries =
-            log.entries(low, high, u64::MAX).map_err(|e| log_failure(Path::new("log"), &e))?;
+        let high = (low + REPLAY_PAGE_ENTRIES).min(log.last_index() + 1);
+        let entries = log
+            .entries(low, high, u64::MAX)
+            .map_err(|error| log_to_store_error(Path::new("log"), &error))?;
         for entry in entries {
             *position = Position { index: entry.index, term: entry.term };
             if entry.get_entry_type() != EntryType::EntryNormal || entry.data.is_empty() {
-                other(&entry);
+                on_other_entry(&entry);
                 continue;
             }
             let batch = wire::decode_batch(&entry.data, cipher).map_err(|error| {

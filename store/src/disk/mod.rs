@@ -34,14 +34,14 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use crate::checkpointer::{Checkpointer, DiskCheckpointer, Work};
-use crate::driver::{Parts, StartCheckpointer};
+use crate::checkpointer::{CheckpointWorker, Checkpointer, DiskCheckpointer};
+use crate::driver::{DriverParts, StartCheckpointer};
 use crate::encryption::Cipher;
 use crate::log::engine::{EngineLog, write_durably};
-use crate::log::{FIRST, LogError, LogStore, Position};
+use crate::log::{FIRST_POSITION, LogError, LogStore, Position};
 use crate::members::Members;
 use crate::state::tree::TreeState;
-use crate::state::{self, Loaded, StateError, StateStore, snapshot_file};
+use crate::state::{self, LoadedState, StateError, StateStore, snapshot_file};
 use crate::state_machine::{Entries, StateMachine};
 use crate::types::{Revision, StoreError};
 use crate::view::Applied;
@@ -49,10 +49,10 @@ use crate::view::history::History;
 pub use config::StoreConfig;
 
 /// Version that this program reads and writes.
-const FORMAT: u32 = 1;
+const FORMAT_VERSION: u32 = 1;
 
 /// File that exists until a restore is complete.
-const RESTORING: &str = "RESTORING";
+const RESTORING_FILE: &str = "RESTORING";
 
 /// Attempts to lock the directory, and the pause after each.
 const LOCK_TRIES: u32 = 100;
@@ -69,22 +69,24 @@ pub const REVISION_GAP: u64 = 1_000_000_000;
 pub(crate) fn open(
     config: &StoreConfig,
     cipher: Arc<Cipher>,
-) -> Result<Parts<EngineLog>, StoreError> {
+) -> Result<DriverParts<EngineLog>, StoreError> {
     let dir = &config.dir;
-    std::fs::create_dir_all(dir).map_err(|error| disk(dir, &error))?;
-    let lock = lock(dir)?;
-    if dir.join(RESTORING).exists() {
+    std::fs::create_dir_all(dir).map_err(|error| disk_error(dir, &error))?;
+    let lock = lock_data_dir(dir)?;
+    if dir.join(RESTORING_FILE).exists() {
         let reason = format!("the restore into {} did not finish; run it again", dir.display());
         return Err(StoreError::Invalid(reason));
     }
-    check_format(dir, &cipher)?;
-    let snapshots = dir.join("snapshot");
-    std::fs::create_dir_all(&snapshots).map_err(|error| disk(&snapshots, &error))?;
-    snapshot_file::remove_unfinished(&snapshots).map_err(|error| disk(&snapshots, &error))?;
+    ensure_format_file(dir, &cipher)?;
+    let snapshot_dir = dir.join("snapshot");
+    std::fs::create_dir_all(&snapshot_dir).map_err(|error| disk_error(&snapshot_dir, &error))?;
+    snapshot_file::remove_unfinished(&snapshot_dir)
+        .map_err(|error| disk_error(&snapshot_dir, &error))?;
 
-    let mut log = EngineLog::open(&dir.join("log")).map_err(|error| log_failure(dir, &error))?;
-    let member = identity(dir, config, &log)?;
-    let members = match log.bootstrap() {
+    let mut log =
+        EngineLog::open(&dir.join("log")).map_err(|error| log_to_store_error(dir, &error))?;
+    let member = load_or_save_member_id(dir, config, &log)?;
+    let members = match log.initial_members() {
         Some(members) => members,
         // The whole state comes from the group, beginning with a snapshot.
         None if member != FIRST_MEMBER => Members::default(),
@@ -92,47 +94,61 @@ pub(crate) fn open(
             // The random number distinguishes this group from one that was lost
             // with an earlier content of the directory.
             let group = rand::random::<u64>().max(1);
-            let members = Members { group, ..Members::single(FIRST_MEMBER) };
-            log.initialize(&members).map_err(|error| log_failure(dir, &error))?;
+            let members = Members { group, ..Members::with_single_voter(FIRST_MEMBER) };
+            log.initialize(&members).map_err(|error| log_to_store_error(dir, &error))?;
             // The log has synced its own directory, not its entry in this one.
-            File::open(dir).and_then(|dir| dir.sync_all()).map_err(|error| disk(dir, &error))?;
+            File::open(dir)
+                .and_then(|dir| dir.sync_all())
+                .map_err(|error| disk_error(dir, &error))?;
             members
         }
     };
 
-    adopt_received(dir, &cipher, &mut log)?;
-    force::follow_flag(config.force_new_group, dir, member, &members, &mut log, &cipher)?;
+    adopt_received_snapshot(dir, &cipher, &mut log)?;
+    force::force_new_group_once(config.force_new_group, dir, member, &members, &mut log, &cipher)?;
 
     let mut tree = TreeState::new(&dir.join("state"), cipher.clone());
-    let from_tree = load_tree(&mut tree, &log)?;
-    let (loaded, saved) = match from_tree {
+    let loaded_from_tree = load_tree(&mut tree, &log)?;
+    let (loaded, tree_content) = match loaded_from_tree {
         Some(loaded) => {
-            let saved = (loaded.machine.entries().clone(), loaded.machine.revision());
-            (loaded, saved)
+            let tree_content = (loaded.machine.entries().clone(), loaded.machine.revision());
+            (loaded, tree_content)
         }
         // The tree is empty now; the first save writes everything.
-        None => (load_snapshot(&snapshots, &log, members, &cipher)?, (Entries::new(), Revision(0))),
+        None => {
+            (load_snapshot(&snapshot_dir, &log, members, &cipher)?, (Entries::new(), Revision(0)))
+        }
     };
 
-    let applied = loaded.applied.position.index;
-    if applied > log.last_index() {
+    let applied_index = loaded.applied.position.index;
+    if applied_index > log.last_index() {
         let reason =
-            format!("it ends at entry {}, but entry {applied} was applied", log.last_index());
-        return Err(log_failure(dir, &LogError::Damaged(reason)));
+            format!("it ends at entry {}, but entry {applied_index} was applied", log.last_index());
+        return Err(log_to_store_error(dir, &LogError::Damaged(reason)));
     }
 
     let mut history = History::new(loaded.floor, config.history_window, config.history_bytes);
     history.push(loaded.events, Duration::ZERO);
-    let covered = snapshot_file::newest(&snapshots).map_err(|e| disk(&snapshots, &e))?;
-    let uncovered = log.entry_bytes_after(covered.map_or(0, |position| position.index));
+    let snapshot_position = snapshot_file::newest_position(&snapshot_dir)
+        .map_err(|error| disk_error(&snapshot_dir, &error))?;
+    let uncovered_log_bytes =
+        log.entry_bytes_after(snapshot_position.map_or(0, |position| position.index));
     let snapshot_log_bytes = config.snapshot_log_bytes;
     let checkpointer: StartCheckpointer = Box::new(move |shared, driver_tx| {
-        let (saved, saved_revision) = saved;
-        let work = Work { shared, state: Box::new(tree), snapshots, cipher, saved, saved_revision };
-        let checkpointer = DiskCheckpointer::start(work, driver_tx, snapshot_log_bytes, uncovered)?;
+        let (saved, saved_revision) = tree_content;
+        let worker = CheckpointWorker {
+            shared,
+            state: Box::new(tree),
+            snapshots: snapshot_dir,
+            cipher,
+            saved,
+            saved_revision,
+        };
+        let checkpointer =
+            DiskCheckpointer::start(worker, driver_tx, snapshot_log_bytes, uncovered_log_bytes)?;
         Ok(Box::new(checkpointer) as Box<dyn Checkpointer>)
     });
-    Ok(Parts {
+    Ok(DriverParts {
         member,
         log,
         machine: loaded.machine,
@@ -146,14 +162,19 @@ pub(crate) fn open(
 
 /// Returns the member's id: the first member's, or the one assigned by the
 /// group, which is saved before anything else.
-fn identity(dir: &Path, config: &StoreConfig, log: &EngineLog) -> Result<u64, StoreError> {
+fn load_or_save_member_id(
+    dir: &Path,
+    config: &StoreConfig,
+    log: &EngineLog,
+) -> Result<u64, StoreError> {
     let path = dir.join("MEMBER");
     match std::fs::read_to_string(&path) {
-        Ok(text) => text.trim().parse().map_err(|error| disk(&path, &error)),
-        Err(error) if error.kind() != ErrorKind::NotFound => Err(disk(&path, &error)),
+        Ok(text) => text.trim().parse().map_err(|error| disk_error(&path, &error)),
+        Err(error) if error.kind() != ErrorKind::NotFound => Err(disk_error(&path, &error)),
         Err(_) => match config.joined_as {
-            Some(id) if id != FIRST_MEMBER && log.bootstrap().is_none() => {
-                write_durably(&path, format!("{id}\n").as_bytes()).map_err(|e| disk(&path, &e))?;
+            Some(id) if id != FIRST_MEMBER && log.initial_members().is_none() => {
+                write_durably(&path, format!("{id}\n").as_bytes())
+                    .map_err(|error| disk_error(&path, &error))?;
                 Ok(id)
             }
             _ => Ok(FIRST_MEMBER),
@@ -174,27 +195,34 @@ pub fn renumber(dir: &Path, id: u64) -> Result<(), StoreError> {
         return Ok(());
     }
     let path = dir.join("MEMBER");
-    write_durably(&path, format!("{id}\n").as_bytes()).map_err(|error| disk(&path, &error))
+    write_durably(&path, format!("{id}\n").as_bytes()).map_err(|error| disk_error(&path, &error))
 }
 
 /// Completes an adoption that a crash interrupted: a snapshot from the leader
 /// is complete, but the log is not replaced yet.
-fn adopt_received(dir: &Path, cipher: &Arc<Cipher>, log: &mut EngineLog) -> Result<(), StoreError> {
-    let snapshots = &dir.join("snapshot");
-    let Some(position) = snapshot_file::received(snapshots).map_err(|e| disk(snapshots, &e))?
+fn adopt_received_snapshot(
+    dir: &Path,
+    cipher: &Arc<Cipher>,
+    log: &mut EngineLog,
+) -> Result<(), StoreError> {
+    let snapshot_dir = &dir.join("snapshot");
+    let Some(position) = snapshot_file::received_position(snapshot_dir)
+        .map_err(|error| disk_error(snapshot_dir, &error))?
     else {
         return Ok(());
     };
     // The tree may have the same position and belong to another group.
     let mut tree = TreeState::new(&dir.join("state"), cipher.clone());
-    tree.wipe().map_err(|error| StoreError::Disk(error.to_string()))?;
-    if log.truncated().index < position.index {
+    tree.delete_all().map_err(|error| StoreError::Disk(error.to_string()))?;
+    if log.truncated_position().index < position.index {
         let mut hard_state = log.hard_state();
         hard_state.term = hard_state.term.max(position.term);
         hard_state.commit = position.index;
-        log.reset(position, &hard_state).map_err(|error| log_failure(snapshots, &error))?;
+        log.reset(position, &hard_state)
+            .map_err(|error| log_to_store_error(snapshot_dir, &error))?;
     }
-    snapshot_file::adopt(snapshots, position).map_err(|error| disk(snapshots, &error))
+    snapshot_file::adopt_received(snapshot_dir, position)
+        .map_err(|error| disk_error(snapshot_dir, &error))
 }
 
 /// Locks the directory against other processes for as long as the file is open.
@@ -202,19 +230,19 @@ fn adopt_received(dir: &Path, cipher: &Arc<Cipher>, log: &mut EngineLog) -> Resu
 /// The lock of a closed store can last a moment longer: a child process has copies of all its
 /// parent's files until it executes its program. The copies hold the locks of the log and the tree
 /// too, which their libraries never release explicitly. So this function waits for them to close.
-fn lock(dir: &Path) -> Result<File, StoreError> {
+fn lock_data_dir(dir: &Path) -> Result<File, StoreError> {
     let path = dir.join("LOCK");
     let file = File::options()
         .create(true)
         .truncate(false)
         .write(true)
         .open(&path)
-        .map_err(|e| disk(&path, &e))?;
+        .map_err(|error| disk_error(&path, &error))?;
     for _ in 0..LOCK_TRIES {
         match file.try_lock() {
             Ok(()) => return Ok(file),
             Err(TryLockError::WouldBlock) => std::thread::sleep(LOCK_PAUSE),
-            Err(TryLockError::Error(error)) => return Err(disk(&path, &error)),
+            Err(TryLockError::Error(error)) => return Err(disk_error(&path, &error)),
         }
     }
     Err(StoreError::Locked(dir.display().to_string()))
@@ -222,7 +250,7 @@ fn lock(dir: &Path) -> Result<File, StoreError> {
 
 /// Writes or checks the format file. It is written before all other files, so a
 /// directory without it holds no store.
-fn check_format(dir: &Path, cipher: &Cipher) -> Result<(), StoreError> {
+fn ensure_format_file(dir: &Path, cipher: &Cipher) -> Result<(), StoreError> {
     let path = dir.join("FORMAT");
     let text = match std::fs::read_to_string(&path) {
         Ok(text) => text,
@@ -233,20 +261,20 @@ fn check_format(dir: &Path, cipher: &Cipher) -> Result<(), StoreError> {
                     dir.display()
                 )));
             }
-            return write_format(dir, cipher).map_err(|error| disk(&path, &error));
+            return write_format(dir, cipher).map_err(|error| disk_error(&path, &error));
         }
-        Err(error) => return Err(disk(&path, &error)),
+        Err(error) => return Err(disk_error(&path, &error)),
     };
     let fields: Vec<_> = text.split_whitespace().collect();
     match fields[..] {
-        ["skiff-store", version, found] => match version.parse::<u32>() {
-            Ok(FORMAT) if cipher.has(found) => Ok(()),
-            Ok(FORMAT) => Err(StoreError::Invalid(format!(
+        ["skiff-store", version, key_id] => match version.parse::<u32>() {
+            Ok(FORMAT_VERSION) if cipher.has_key_id(key_id) => Ok(()),
+            Ok(FORMAT_VERSION) => Err(StoreError::Invalid(format!(
                 "{} was made with another sealing key",
                 dir.display()
             ))),
             Ok(version) => Err(StoreError::Invalid(format!(
-                "{} has format {version}, this program reads format {FORMAT}: use the program that wrote it",
+                "{} has format {version}, this program reads format {FORMAT_VERSION}: use the program that wrote it",
                 dir.display()
             ))),
             Err(_) => Err(StoreError::Disk(format!("{} is damaged", path.display()))),
@@ -257,28 +285,28 @@ fn check_format(dir: &Path, cipher: &Cipher) -> Result<(), StoreError> {
 
 /// Writes the format file of a directory that needs only the current key.
 pub(crate) fn write_format(dir: &Path, cipher: &Cipher) -> std::io::Result<()> {
-    let text = format!("skiff-store {FORMAT} {}\n", cipher.id());
+    let text = format!("skiff-store {FORMAT_VERSION} {}\n", cipher.current_key_id());
     write_durably(&dir.join("FORMAT"), text.as_bytes())
 }
 
 /// Loads the state tree if it can be used. Otherwise deletes its content.
-fn load_tree(tree: &mut TreeState, log: &EngineLog) -> Result<Option<Loaded>, StoreError> {
-    let reason = match tree.load().and_then(state::check) {
+fn load_tree(tree: &mut TreeState, log: &EngineLog) -> Result<Option<LoadedState>, StoreError> {
+    let reason = match tree.load().and_then(state::verify_loaded_state) {
         // Every applied entry was in the log. If the log now ends before it,
         // the log is damaged, not the tree.
-        Ok(Some(loaded)) if loaded.applied.position.index >= log.truncated().index => {
+        Ok(Some(loaded)) if loaded.applied.position.index >= log.truncated_position().index => {
             return Ok(Some(loaded));
         }
         Ok(Some(loaded)) => format!(
             "it ends at entry {}, the log begins after entry {}",
             loaded.applied.position.index,
-            log.truncated().index
+            log.truncated_position().index
         ),
         Ok(None) => return Ok(None),
         Err(StateError::Damaged(reason) | StateError::Io { reason, .. }) => reason,
     };
     tracing::warn!(%reason, "rebuilding the state tree from snapshot and log");
-    tree.wipe().map_err(|error| StoreError::Disk(error.to_string()))?;
+    tree.delete_all().map_err(|error| StoreError::Disk(error.to_string()))?;
     Ok(None)
 }
 
@@ -289,15 +317,20 @@ fn load_snapshot(
     log: &EngineLog,
     members: Members,
     cipher: &Cipher,
-) -> Result<Loaded, StoreError> {
-    let truncated = log.truncated();
-    let beginning = if members.voters.is_empty() { Position::default() } else { FIRST };
-    match snapshot_file::read(dir, cipher) {
+) -> Result<LoadedState, StoreError> {
+    let truncated = log.truncated_position();
+    let beginning = if members.voters.is_empty() { Position::default() } else { FIRST_POSITION };
+    match snapshot_file::read_newest(dir, cipher) {
         Ok(Some((machine, meta))) if meta.applied.position.index >= truncated.index => {
-            Ok(Loaded { machine, applied: meta.applied, floor: meta.revision, events: Vec::new() })
+            Ok(LoadedState {
+                machine,
+                applied: meta.applied,
+                floor: meta.revision,
+                events: Vec::new(),
+            })
         }
         // A damaged snapshot does not matter while the log is complete.
-        _ if truncated == beginning => Ok(Loaded {
+        _ if truncated == beginning => Ok(LoadedState {
             machine: StateMachine::default(),
             applied: Applied { position: beginning, members: Arc::new(members) },
             floor: Revision(0),
@@ -310,7 +343,7 @@ fn load_snapshot(
         ))),
         // Another attempt may succeed.
         Err(snapshot_file::SnapshotError::Io(error)) if error.raw_os_error().is_some() => {
-            Err(disk(dir, &error))
+            Err(disk_error(dir, &error))
         }
         Err(error) => Err(StoreError::Damaged(format!("{}: {error}", dir.display()))),
     }
@@ -321,9 +354,13 @@ fn load_snapshot(
 /// Nobody knows how far the lost group got after `known`, but none writes a million
 /// times a second, so none overtakes the clock. The number stays below 2^53, and so is
 /// exact in JavaScript, until the year 2255.
-fn first_revision(known: Revision, now: SystemTime) -> Revision {
+fn first_revision_after_recovery(known: Revision, now: SystemTime) -> Revision {
     let micros = now.duration_since(UNIX_EPOCH).map_or(0, |time| time.as_micros() as u64);
-    Revision(if micros > known.0.max(REVISION_GAP) { micros } else { known.0 + REVISION_GAP })
+    if micros > known.0.max(REVISION_GAP) {
+        Revision(micros)
+    } else {
+        Revision(known.0 + REVISION_GAP)
+    }
 }
 
 impl StoreError {
@@ -335,15 +372,15 @@ impl StoreError {
     }
 }
 
-fn disk(path: &Path, error: &dyn std::fmt::Display) -> StoreError {
+fn disk_error(path: &Path, error: &dyn std::fmt::Display) -> StoreError {
     StoreError::Disk(format!("{}: {error}", path.display()))
 }
 
-fn log_failure(dir: &Path, error: &LogError) -> StoreError {
+fn log_to_store_error(dir: &Path, error: &LogError) -> StoreError {
     match error {
         LogError::Damaged(_) => {
             StoreError::Damaged(format!("{}: {error}", dir.join("log").display()))
         }
-        LogError::Io { .. } => disk(&dir.join("log"), error),
+        LogError::Io { .. } => disk_error(&dir.join("log"), error),
     }
 }

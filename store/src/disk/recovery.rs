@@ -8,11 +8,11 @@ use std::path::Path;
 
 use bytes::Bytes;
 
-use super::backup::{BackupError, scan};
-use crate::encryption::{Cipher, EncryptionError, hex};
+use super::backup::{BackupError, scan_unencrypted_entries};
+use crate::encryption::{Cipher, EncryptionError, fingerprint_to_key_id};
 use crate::types::{Entry, Revision};
 
-pub(super) const KEY: &str = "/~store/recovery";
+pub(super) const ENTRY_KEY: &str = "/~store/recovery";
 
 /// Takes the fingerprint of a backup's encryption key, and returns the recovery key and the data
 /// for that backup, if there are any. It may block.
@@ -20,34 +20,47 @@ pub type RecoverySource = dyn Fn(&str) -> Option<([u8; 32], Vec<u8>)> + Send + S
 
 /// The fingerprint of the recovery key that opens a backup; `None` if it was made without one.
 pub fn recovery_key_id(file: &Path) -> Result<Option<String>, BackupError> {
-    Ok(find(file)?.map(|(id, _)| id))
+    Ok(read_recovery_entry(file)?.map(|(id, _)| id))
 }
 
 /// Decrypts the recovery data of a backup; `None` if it has none under this key.
 pub fn recovery_data(file: &Path, key: &[u8; 32]) -> Result<Option<Bytes>, BackupError> {
     let cipher = Cipher::new(key).map_err(|_| BackupError::Key)?;
-    let found = find(file)?.filter(|(id, _)| cipher.has(id));
-    let data = found.map(|(_, encrypted)| cipher.decrypt(KEY, &encrypted)).transpose();
-    data.map_err(|error| BackupError::Damaged(error.to_string()))
+    let Some((key_id, encrypted)) = read_recovery_entry(file)? else { return Ok(None) };
+    if !cipher.has_key_id(&key_id) {
+        return Ok(None);
+    }
+    match cipher.decrypt(ENTRY_KEY, &encrypted) {
+        Ok(data) => Ok(Some(data)),
+        Err(error) => Err(BackupError::Damaged(error.to_string())),
+    }
 }
 
 /// The entry for a backup at `revision`.
-pub(super) fn entry(
+pub(super) fn new_recovery_entry(
     key: &[u8; 32],
     data: &[u8],
     revision: Revision,
 ) -> Result<Entry, EncryptionError> {
     let cipher = Cipher::new(key)?;
-    let value = [&cipher.fingerprint()[..], &cipher.encrypt(KEY, data)?].concat().into();
-    Ok(Entry { key: KEY.into(), value, created: revision, modified: revision, encrypted: false })
+    let value =
+        [&cipher.current_fingerprint()[..], &cipher.encrypt(ENTRY_KEY, data)?].concat().into();
+    Ok(Entry {
+        key: ENTRY_KEY.into(),
+        value,
+        created: revision,
+        modified: revision,
+        encrypted: false,
+    })
 }
 
 /// The fingerprint and the ciphertext.
-fn find(file: &Path) -> Result<Option<(String, Vec<u8>)>, BackupError> {
-    let (contents, entry) = scan(file, &mut |_, _| {})?;
+fn read_recovery_entry(file: &Path) -> Result<Option<(String, Vec<u8>)>, BackupError> {
+    let (contents, entry) = scan_unencrypted_entries(file, &mut |_, _| {})?;
     let entry = entry.filter(|entry| entry.modified == contents.revision);
     let parts = entry.as_ref().and_then(|entry| entry.value.split_first_chunk());
-    Ok(parts.map(|(fingerprint, encrypted)| (hex(*fingerprint), encrypted.to_vec())))
+    Ok(parts
+        .map(|(fingerprint, encrypted)| (fingerprint_to_key_id(*fingerprint), encrypted.to_vec())))
 }
 
 #[cfg(test)]
@@ -63,8 +76,8 @@ mod tests {
         let store = Store::memory().await.unwrap();
         let file = dir.path().join("backup");
         // An earlier release has restored the entry.
-        let bytes = entry(&[9; 32], b"stale", Revision(1)).unwrap().value;
-        for (key, encrypted) in [("a", true), (KEY, false)] {
+        let bytes = new_recovery_entry(&[9; 32], b"stale", Revision(1)).unwrap().value;
+        for (key, encrypted) in [("a", true), (ENTRY_KEY, false)] {
             let draft = Draft { bytes: bytes.clone(), revision_at: None, encrypted };
             store.commit(Txn::default().write(Write::Put(key.into(), draft))).await.unwrap();
         }

@@ -29,7 +29,7 @@ use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::time::timeout_at;
 
-use crate::core::{Core, Done, Effects, TICK, Ticket};
+use crate::core::{Core, Effects, RequestOutcome, TICK, Ticket};
 use crate::log::LogStore;
 use crate::members::Members;
 use crate::messages::peer::PeerMessage;
@@ -37,32 +37,42 @@ use crate::messages::request::{Reply, Request};
 use crate::peers::Transport;
 use crate::types::{Committed, StoreError};
 use crate::view::{Shared, Snapshot};
-use batching::Batching;
-pub(crate) use parts::{Parts, StartCheckpointer};
+use batching::BatchScheduling;
+pub(crate) use parts::{DriverParts, StartCheckpointer};
 
 /// Maximum requests in one round.
-const MAX_ROUND: usize = 4096;
+const MAX_ROUND_REQUESTS: usize = 4096;
+
+/// The total size of transactions at which the driver stops adding requests to a round.
 const MAX_ROUND_BYTES: usize = 16 << 20;
 
 /// Runs the core of a store.
 pub(crate) struct Driver<L: LogStore> {
     core: Core<L>,
     effects: ProcessEffects,
-    next_ticket: Ticket,
+    last_ticket: Ticket,
     /// The members as last passed to the transport.
     members: Arc<Members>,
 }
 
-/// Effects of the core in a real process.
+/// The result with which the driver has stopped.
+pub(crate) struct DriverExit {
+    pub(crate) result: Result<(), StoreError>,
+    /// The reply channel of the request to close the store, if there was such a request. The
+    /// reply must wait until the driver is dropped and every file is closed.
+    pub(crate) close_reply: Option<Reply<()>>,
+}
+
+/// Connects the core to the real clock, the real network and the waiting clients.
 struct ProcessEffects {
     started: Instant,
-    callers: HashMap<Ticket, Caller>,
+    waiting_clients: HashMap<Ticket, WaitingClient>,
     shared: Arc<Shared>,
     transport: Arc<dyn Transport>,
 }
 
 /// A client that waits for an answer.
-enum Caller {
+enum WaitingClient {
     Commit(Reply<Committed>),
     Read(Reply<Snapshot>),
     Change(Reply<u64>),
@@ -78,65 +88,91 @@ impl Effects for ProcessEffects {
         self.transport.send(to, message);
     }
 
-    fn answer(&mut self, ticket: Ticket, result: Result<Done, StoreError>) {
-        // Sending fails if the client has stopped waiting.
-        match (self.callers.remove(&ticket), result) {
-            (Some(Caller::Commit(reply)), Ok(Done::Committed(done))) => drop(reply.send(Ok(done))),
-            (Some(Caller::Read(reply)), Ok(Done::Readable)) => {
-                drop(reply.send(Ok(self.shared.view.read().snapshot.clone())));
+    fn answer(&mut self, ticket: Ticket, result: Result<RequestOutcome, StoreError>) {
+        let Some(client) = self.waiting_clients.remove(&ticket) else { return };
+        match (client, result) {
+            (WaitingClient::Commit(reply), Ok(RequestOutcome::Committed(committed))) => {
+                send_reply(reply, Ok(committed));
             }
-            (Some(Caller::Change(reply)), Ok(Done::Changed(id))) => drop(reply.send(Ok(id))),
-            (Some(Caller::Rewrite(reply)), Ok(Done::Rewritten)) => drop(reply.send(Ok(()))),
-            (Some(caller), Err(error)) => caller.fail(error),
-            (Some(_), Ok(done)) => debug_assert!(false, "{done:?} answers another question"),
-            (None, _) => {}
+            (WaitingClient::Read(reply), Ok(RequestOutcome::Readable)) => {
+                send_reply(reply, Ok(self.shared.view.read().snapshot.clone()));
+            }
+            (WaitingClient::Change(reply), Ok(RequestOutcome::Changed(id))) => {
+                send_reply(reply, Ok(id))
+            }
+            (WaitingClient::Rewrite(reply), Ok(RequestOutcome::Rewritten)) => {
+                send_reply(reply, Ok(()))
+            }
+            (client, Err(error)) => client.send_error(error),
+            (_, Ok(outcome)) => {
+                debug_assert!(false, "{outcome:?} does not match the kind of request")
+            }
         }
     }
 }
 
-impl Caller {
-    fn fail(self, error: StoreError) {
+impl WaitingClient {
+    fn send_error(self, error: StoreError) {
         match self {
-            Self::Commit(reply) => drop(reply.send(Err(error))),
-            Self::Read(reply) => drop(reply.send(Err(error))),
-            Self::Rewrite(reply) => drop(reply.send(Err(error))),
-            Self::Change(reply) => drop(reply.send(Err(error))),
+            Self::Commit(reply) => send_reply(reply, Err(error)),
+            Self::Read(reply) => send_reply(reply, Err(error)),
+            Self::Rewrite(reply) => send_reply(reply, Err(error)),
+            Self::Change(reply) => send_reply(reply, Err(error)),
         }
     }
 }
 
-/// Requests collected in one round.
-#[derive(Default)]
-struct Round {
-    txns: Vec<(Ticket, Vec<u8>)>,
-    reads: Vec<Ticket>,
-    close: Option<Reply<()>>,
-    taken: usize,
-    bytes: usize,
+/// Sends a result to a client. The result is discarded if the client has stopped waiting.
+fn send_reply<T>(reply: Reply<T>, result: Result<T, StoreError>) {
+    let _ = reply.send(result);
 }
 
-impl Round {
+/// The requests that the driver handles together in one iteration of its loop.
+#[derive(Default)]
+struct RequestRound {
+    /// The encoded transactions, each with the ticket of its request.
+    txns: Vec<(Ticket, Vec<u8>)>,
+    /// The tickets of the read requests.
+    reads: Vec<Ticket>,
+    /// The reply channel of a request to close the store.
+    close_reply: Option<Reply<()>>,
+    /// The number of requests of all kinds, including messages from other members.
+    request_count: usize,
+    /// The total size of the transactions.
+    txn_bytes: usize,
+}
+
+impl RequestRound {
     fn is_full(&self) -> bool {
-        self.close.is_some() || self.taken >= MAX_ROUND || self.bytes >= MAX_ROUND_BYTES
+        self.close_reply.is_some()
+            || self.request_count >= MAX_ROUND_REQUESTS
+            || self.txn_bytes >= MAX_ROUND_BYTES
     }
 
     /// Reports the round's size to the allocator and to the thread's scheduling.
-    fn record_load(&self, batching: &mut Batching) {
-        skiff_malloc::record_work(self.bytes);
-        // An idle member has ticks, but no transactions.
-        if !self.txns.is_empty() || self.taken == 0 {
-            batching.record(self.txns.len());
+    fn record_load(&self, scheduling: &mut BatchScheduling) {
+        skiff_malloc::record_work(self.txn_bytes);
+
+        // A round with only reads or messages says nothing about the number of writers. A round
+        // without any request is a tick, and shows that the member is idle.
+        let is_idle_tick = self.request_count == 0;
+        if !self.txns.is_empty() || is_idle_tick {
+            scheduling.adapt_to_round(self.txns.len());
         }
     }
 }
 
 impl<L: LogStore> Driver<L> {
     pub(crate) fn new(core: Core<L>, shared: Arc<Shared>, transport: Arc<dyn Transport>) -> Self {
-        let effects =
-            ProcessEffects { started: Instant::now(), callers: HashMap::new(), shared, transport };
+        let effects = ProcessEffects {
+            started: Instant::now(),
+            waiting_clients: HashMap::new(),
+            shared,
+            transport,
+        };
         let members = core.members().clone();
-        effects.transport.follow(&members);
-        Self { core, effects, next_ticket: 0, members }
+        effects.transport.update_members(&members);
+        Self { core, effects, last_ticket: 0, members }
     }
 
     /// Applies the log. A group of one has a leader on return.
@@ -156,98 +192,115 @@ impl<L: LogStore> Driver<L> {
         &mut self,
         requests: &mut mpsc::Receiver<Request>,
         runtime: &Handle,
-    ) -> (Result<(), StoreError>, Option<Reply<()>>) {
-        let mut batching = Batching::default();
+    ) -> DriverExit {
+        let mut scheduling = BatchScheduling::default();
         let mut next_tick = skiff_clock::after(tokio::time::Instant::now(), TICK);
         loop {
             // Collect: wait for a request or a tick, then take all requests that have queued up.
-            let tick = self.core.needs_ticks().then_some(next_tick);
-            let Some(round) = self.collect(requests, tick, runtime) else {
-                return (self.core.close(), None);
+            let tick_due = if self.core.needs_ticks() { Some(next_tick) } else { None };
+            let Some(round) = self.collect_round(requests, tick_due, runtime) else {
+                // All handles of the store were dropped, so no more requests can come.
+                return DriverExit { result: self.core.close(), close_reply: None };
             };
-            round.record_load(&mut batching);
+            round.record_load(&mut scheduling);
 
-            // Propose: the transactions share a log entry, or several if they are large.
+            // Propose: the transactions share one log entry, or several if they are large.
             self.core.propose(round.txns);
-            self.core.read(round.reads);
+            self.core.request_reads(round.reads);
 
-            // Tick after the messages: a member that was suspended first handles
-            // messages from its leader. A longer suspension counts as one tick.
+            // Tick only after the messages are handled. A member that was suspended then hears
+            // from its leader before it can start an election. Even a long pause is one tick.
             let now = tokio::time::Instant::now();
-            if tick.is_some_and(|due| now >= due) {
+            if tick_due.is_some_and(|due| now >= due) {
                 next_tick = skiff_clock::after(now, TICK);
                 self.core.tick();
             }
 
-            // Turn: save, replicate, apply what a majority has, and answer its clients.
+            // Turn: save and replicate the new entries, apply the entries that a majority has
+            // saved, and answer their clients.
             if let Err(error) = self.core.turn(&mut self.effects) {
-                return (Err(error), round.close);
+                return DriverExit { result: Err(error), close_reply: round.close_reply };
             }
-            if !Arc::ptr_eq(&self.members, self.core.members()) {
-                self.members = self.core.members().clone();
-                self.effects.transport.follow(&self.members);
-            }
-            if round.close.is_some() {
-                return (self.core.close(), round.close);
+            self.update_transport_members();
+
+            // Stop if a client has requested it.
+            if round.close_reply.is_some() {
+                return DriverExit { result: self.core.close(), close_reply: round.close_reply };
             }
         }
     }
 
-    /// The requests of the next round, which is empty if `tick` comes first. `None` once all
+    /// The requests of the next round, which is empty if `tick_due` comes first. `None` once all
     /// handles are dropped.
-    fn collect(
+    fn collect_round(
         &mut self,
         requests: &mut mpsc::Receiver<Request>,
-        tick: Option<tokio::time::Instant>,
+        tick_due: Option<tokio::time::Instant>,
         runtime: &Handle,
-    ) -> Option<Round> {
-        let first = match tick {
+    ) -> Option<RequestRound> {
+        // Sleep until the first request arrives or the next tick is due.
+        let first_request = match tick_due {
             Some(due) => runtime.block_on(async { timeout_at(due, requests.recv()).await }),
             None => Ok(requests.blocking_recv()),
         };
-        let mut round = Round::default();
-        if let Ok(request) = first {
-            self.take(request?, &mut round);
+        let mut round = RequestRound::default();
+        match first_request {
+            Ok(Some(request)) => self.accept_request(request, &mut round),
+            Ok(None) => return None,
+            Err(_tick_is_due) => {}
         }
+
+        // Add the requests that are already in the queue, without waiting for more.
         while !round.is_full()
             && let Ok(request) = requests.try_recv()
         {
-            self.take(request, &mut round);
+            self.accept_request(request, &mut round);
         }
         Some(round)
     }
 
-    fn take(&mut self, request: Request, round: &mut Round) {
-        round.taken += 1;
+    fn accept_request(&mut self, request: Request, round: &mut RequestRound) {
+        round.request_count += 1;
         match request {
             Request::Commit { txn, reply } => {
-                round.bytes += txn.len();
-                let ticket = self.ticket(Caller::Commit(reply));
+                round.txn_bytes += txn.len();
+                let ticket = self.issue_ticket(WaitingClient::Commit(reply));
                 round.txns.push((ticket, txn));
             }
             Request::Read { reply } => {
-                let ticket = self.ticket(Caller::Read(reply));
+                let ticket = self.issue_ticket(WaitingClient::Read(reply));
                 round.reads.push(ticket);
             }
             Request::Change { change, reply } => {
-                let ticket = self.ticket(Caller::Change(reply));
-                self.core.change(Some(ticket), change);
+                let ticket = self.issue_ticket(WaitingClient::Change(reply));
+                self.core.propose_membership_change(Some(ticket), change);
             }
             Request::Step { from, message } => self.core.step(from, message),
-            Request::Unreachable { id } => self.core.unreachable(id),
-            Request::HandOver { begun_tx } => _ = begun_tx.send(self.core.hand_over()),
+            Request::Unreachable { id } => self.core.mark_unreachable(id),
+            Request::HandOver { begun_tx } => {
+                let has_begun = self.core.hand_over_leadership();
+                let _ = begun_tx.send(has_begun);
+            }
             Request::Rewrite { reply } => {
-                let ticket = self.ticket(Caller::Rewrite(reply));
-                self.core.rewrite(ticket);
+                let ticket = self.issue_ticket(WaitingClient::Rewrite(reply));
+                self.core.start_file_rewrite(ticket);
             }
             Request::Wake => {}
-            Request::Close { reply } => round.close = Some(reply),
+            Request::Close { reply } => round.close_reply = Some(reply),
         }
     }
 
-    fn ticket(&mut self, caller: Caller) -> Ticket {
-        self.next_ticket += 1;
-        self.effects.callers.insert(self.next_ticket, caller);
-        self.next_ticket
+    fn issue_ticket(&mut self, client: WaitingClient) -> Ticket {
+        self.last_ticket += 1;
+        self.effects.waiting_clients.insert(self.last_ticket, client);
+        self.last_ticket
+    }
+
+    /// Tells the transport about the group's members, if they have changed.
+    fn update_transport_members(&mut self) {
+        if !Arc::ptr_eq(&self.members, self.core.members()) {
+            self.members = self.core.members().clone();
+            self.effects.transport.update_members(&self.members);
+        }
     }
 }

@@ -12,7 +12,7 @@ use crate::types::StoreError;
 use crate::view::history::History;
 use crate::view::{Applied, Shared};
 
-pub(crate) struct Parts<L> {
+pub(crate) struct DriverParts<L> {
     pub(crate) member: u64,
     pub(crate) log: L,
     pub(crate) machine: StateMachine,

@@ -15,19 +15,19 @@ pub(super) struct Client {
 
 impl Client {
     /// Returns the name in etcd of a key of the store.
-    pub(super) fn name(&self, key: &str) -> Vec<u8> {
+    pub(super) fn etcd_key(&self, key: &str) -> Vec<u8> {
         format!("{}/{key}", self.prefix).into_bytes()
     }
 
     /// Returns the key of the store for a name in etcd, if it belongs to one.
-    pub(super) fn key<'a>(&self, name: &'a [u8]) -> Option<&'a str> {
-        let key = name.strip_prefix(self.prefix.as_bytes())?.strip_prefix(b"/")?;
+    pub(super) fn store_key<'a>(&self, etcd_key: &'a [u8]) -> Option<&'a str> {
+        let key = etcd_key.strip_prefix(self.prefix.as_bytes())?.strip_prefix(b"/")?;
         std::str::from_utf8(key).ok()
     }
 
     /// Returns the name of metadata beside the keys.
-    pub(super) fn aside(&self, what: &str) -> Vec<u8> {
-        format!("{}.{what}", self.prefix).into_bytes()
+    pub(super) fn metadata_key(&self, name: &str) -> Vec<u8> {
+        format!("{}.{name}", self.prefix).into_bytes()
     }
 
     /// Reads keys.
@@ -41,15 +41,15 @@ impl Client {
     }
 
     /// Requests etcd's newest revision, confirmed by its quorum.
-    pub(super) async fn newest(&self) -> Result<Revision, CallError> {
+    pub(super) async fn newest_revision(&self) -> Result<Revision, CallError> {
         // Any key would do; this one never exists.
-        let request = RangeRequest { key: self.aside("newest"), ..RangeRequest::default() };
-        revision(self.range(&request).await?.header)
+        let request = RangeRequest { key: self.metadata_key("newest"), ..RangeRequest::default() };
+        response_revision(self.range(&request).await?.header)
     }
 }
 
 /// Revision of an answer from etcd.
-pub(super) fn revision(header: Option<proto::Header>) -> Result<Revision, CallError> {
+pub(super) fn response_revision(header: Option<proto::Header>) -> Result<Revision, CallError> {
     header
         .map(|header| Revision(header.revision as u64))
         .ok_or_else(|| CallError::Failed("an answer without a header".into()))

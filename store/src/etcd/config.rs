@@ -67,7 +67,7 @@ impl std::fmt::Debug for EtcdConfig {
 }
 
 /// Creates the TLS configuration for connections to etcd.
-pub(super) fn client_config(tls: &EtcdTls) -> Result<Arc<rustls::ClientConfig>, StoreError> {
+pub(super) fn tls_client_config(tls: &EtcdTls) -> Result<Arc<rustls::ClientConfig>, StoreError> {
     let invalid = |what: &str, error: &dyn std::fmt::Display| {
         StoreError::Invalid(format!("{what} for etcd cannot be used: {error}"))
     };

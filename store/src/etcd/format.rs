@@ -2,13 +2,13 @@
 
 use super::client::Client;
 use super::proto::{
-    self, CREATED, EQUAL, Op, Operand, PutRequest, RangeRequest, Response, TxnRequest,
+    self, CREATED, EQUAL, Operand, Operation, PutRequest, RangeRequest, Response, TxnRequest,
 };
 use crate::encryption::Cipher;
 use crate::types::StoreError;
 
 /// Version of the data in etcd that this program reads and writes.
-const FORMAT: u32 = 1;
+const FORMAT_VERSION: u32 = 1;
 
 /// Checks the format. With `reserve`, writes it to an empty etcd.
 pub(super) async fn check_format(
@@ -16,59 +16,76 @@ pub(super) async fn check_format(
     cipher: &Cipher,
     reserve: bool,
 ) -> Result<(), StoreError> {
-    let name = client.aside("format");
-    let absent = proto::Compare {
+    let format_key = client.metadata_key("format");
+    let key_is_absent = proto::Compare {
         result: EQUAL,
         target: CREATED,
-        key: name.clone(),
+        key: format_key.clone(),
         operand: Some(Operand::Created(0)),
     };
-    let answer = client
+    let txn_response = client
         .txn(&TxnRequest {
-            compare: vec![absent],
-            success: Vec::from_iter(reserve.then(|| put_format(client, cipher))),
-            failure: vec![Op::Range(RangeRequest { key: name, ..RangeRequest::default() }).into()],
+            compare: vec![key_is_absent],
+            success: Vec::from_iter(reserve.then(|| put_format_op(client, cipher))),
+            failure: vec![
+                Operation::Range(RangeRequest { key: format_key, ..RangeRequest::default() })
+                    .into(),
+            ],
         })
         .await?;
-    if answer.succeeded {
+    if txn_response.succeeded {
         return Ok(());
     }
-    let found = answer.responses.into_iter().find_map(|response| match response.response {
-        Some(Response::Range(range)) => range.kvs.into_iter().next(),
-        _ => None,
-    });
-    let found = found.map_or(String::new(), |kv| String::from_utf8_lossy(&kv.value).into_owned());
+    let format_kv =
+        txn_response.responses.into_iter().find_map(|response| match response.response {
+            Some(Response::Range(range)) => range.kvs.into_iter().next(),
+            _ => None,
+        });
+    let stored_format =
+        format_kv.map_or(String::new(), |kv| String::from_utf8_lossy(&kv.value).into_owned());
     // During a rotation etcd still names the former key.
-    let known = found.rsplit(' ').next().filter(|id| cipher.has(id));
-    judge_format(&found, &format_of(known.unwrap_or(&cipher.id())), &client.prefix)
+    let known_key_id = stored_format.rsplit(' ').next().filter(|id| cipher.has_key_id(id));
+    compare_format(
+        &stored_format,
+        &format_key_value(known_key_id.unwrap_or(&cipher.current_key_id())),
+        &client.prefix,
+    )
 }
 
 /// Records that all values need only the current key.
 pub(super) async fn write_format(client: &Client, cipher: &Cipher) -> Result<(), StoreError> {
-    let success = vec![put_format(client, cipher)];
+    let success = vec![put_format_op(client, cipher)];
     client.txn(&TxnRequest { success, ..TxnRequest::default() }).await?;
     Ok(())
 }
 
-fn put_format(client: &Client, cipher: &Cipher) -> proto::RequestOp {
-    let value = format_of(&cipher.id()).into_bytes();
-    Op::Put(PutRequest { key: client.aside("format"), value, ..PutRequest::default() }).into()
+fn put_format_op(client: &Client, cipher: &Cipher) -> proto::RequestOp {
+    let value = format_key_value(&cipher.current_key_id()).into_bytes();
+    Operation::Put(PutRequest {
+        key: client.metadata_key("format"),
+        value,
+        ..PutRequest::default()
+    })
+    .into()
 }
 
-fn format_of(key_id: &str) -> String {
-    format!("skiff-store {FORMAT} {key_id}")
+fn format_key_value(key_id: &str) -> String {
+    format!("skiff-store {FORMAT_VERSION} {key_id}")
 }
 
 /// Compares the format in etcd with the expected one.
-fn judge_format(found: &str, expected: &str, prefix: &str) -> Result<(), StoreError> {
-    let fields: Vec<_> = found.split(' ').collect();
+fn compare_format(stored: &str, expected: &str, prefix: &str) -> Result<(), StoreError> {
+    let fields: Vec<_> = stored.split(' ').collect();
     match fields[..] {
-        _ if found == expected => Ok(()),
-        ["skiff-store", version, _] if version == FORMAT.to_string() => Err(StoreError::Invalid(
-            format!("what etcd holds under {} was made with another sealing key", prefix),
-        )),
+        _ if stored == expected => Ok(()),
+        ["skiff-store", version, _] if version == FORMAT_VERSION.to_string() => {
+            Err(StoreError::Invalid(format!(
+                "what etcd holds under {} was made with another sealing key",
+                prefix
+            )))
+        }
         ["skiff-store", version, _] => Err(StoreError::Invalid(format!(
-            "what etcd holds under {} has format {version}, this program reads format {FORMAT}: \
+            "what etcd holds under {} has format {version}, this program reads format {FORMAT_VERSION}: \
              use the program that wrote it",
             prefix
         ))),
@@ -89,14 +106,14 @@ mod tests {
             ("something else", Some("not of Skiff")),
             ("", Some("not of Skiff")),
         ];
-        for (found, expected) in cases {
-            let judged = judge_format(found, "skiff-store 1 00ff", "/skiff");
-            match (judged, expected) {
+        for (stored, expected) in cases {
+            let result = compare_format(stored, "skiff-store 1 00ff", "/skiff");
+            match (result, expected) {
                 (Ok(()), None) => {}
                 (Err(error), Some(words)) => {
-                    assert!(error.to_string().contains(words), "{found}: {error}");
+                    assert!(error.to_string().contains(words), "{stored}: {error}");
                 }
-                (judged, _) => panic!("{found}: {judged:?}"),
+                (result, _) => panic!("{stored}: {result:?}"),
             }
         }
     }

@@ -27,7 +27,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Status codes that every member would answer. A full database gives `ResourceExhausted`.
-const REFUSALS: [Code; 4] =
+const REFUSAL_CODES: [Code; 4] =
     [Code::InvalidArgument, Code::PermissionDenied, Code::ResourceExhausted, Code::Unauthenticated];
 
 #[derive(Debug, Clone, thiserror::Error)]
@@ -40,7 +40,7 @@ pub(super) enum CallError {
     Failed(String),
 }
 
-fn failed(error: impl std::fmt::Display) -> CallError {
+fn call_failed(error: impl std::fmt::Display) -> CallError {
     CallError::Failed(error.to_string())
 }
 
@@ -48,17 +48,19 @@ impl From<grpc::Error> for CallError {
     fn from(error: grpc::Error) -> Self {
         use grpc::Error::{Broken, Malformed, Status};
         match error {
-            Status(status) if REFUSALS.contains(&status.code()) => {
+            Status(status) if REFUSAL_CODES.contains(&status.code()) => {
                 Self::Refused(status.message().into())
             }
             Status(status) => {
-                failed(format!("{} (code {})", status.message(), status.code() as i32))
+                call_failed(format!("{} (code {})", status.message(), status.code() as i32))
             }
-            Malformed(http, _) if http != 200 => failed(format!("HTTP status {http}")),
+            Malformed(http_status, _) if http_status != 200 => {
+                call_failed(format!("HTTP status {http_status}"))
+            }
             Malformed(_, status) if status.code() == Code::Unknown => {
-                failed("an answer without a status")
+                call_failed("an answer without a status")
             }
-            Malformed(_, status) | Broken(status) => failed(status.message()),
+            Malformed(_, status) | Broken(status) => call_failed(status.message()),
         }
     }
 }
@@ -67,15 +69,15 @@ impl From<grpc::Error> for CallError {
 pub(super) struct Channel {
     endpoints: Vec<String>,
     tls: Option<Arc<rustls::ClientConfig>>,
-    state: Mutex<State>,
+    state: Mutex<ChannelState>,
     /// Tells streams that calls have left their member.
-    pub(super) moved: Notify,
+    pub(super) endpoint_changed: Notify,
 }
 
 #[derive(Default)]
-struct State {
+struct ChannelState {
     /// Index of the endpoint to connect to next.
-    at: usize,
+    next_endpoint: usize,
     connection: Option<Connection>,
 }
 
@@ -83,13 +85,13 @@ struct State {
 struct Connection {
     client: Client,
     endpoint: usize,
-    opened: Instant,
+    opened_at: Instant,
 }
 
 impl Channel {
     /// Creates a channel to `endpoints`, each `HOST:PORT`, without connecting.
     pub(super) fn new(endpoints: Vec<String>, tls: Option<Arc<rustls::ClientConfig>>) -> Self {
-        Self { endpoints, tls, state: Mutex::default(), moved: Notify::new() }
+        Self { endpoints, tls, state: Mutex::default(), endpoint_changed: Notify::new() }
     }
 
     /// Sends a request and returns its answer.
@@ -99,12 +101,12 @@ impl Channel {
         request: &impl Message,
     ) -> Result<A, CallError> {
         let request = Request::new(request.encode_to_vec());
-        let answers = self.connection().await?.client.call(method, request).await?;
-        answers.single().await?.ok_or_else(|| failed("an answer without a message"))
+        let responses = self.ensure_connection().await?.client.call(method, request).await?;
+        responses.single().await?.ok_or_else(|| call_failed("an answer without a message"))
     }
 
     /// Sends a request and returns a stream of answers.
-    pub(super) async fn stream(
+    pub(super) async fn open_stream(
         &self,
         method: &'static str,
         request: &impl Message,
@@ -114,11 +116,11 @@ impl Channel {
         // election timeouts. Otherwise the stream would stay open without
         // events.
         request.metadata_mut().insert("hasleader", grpc::MetadataValue::from_static("true"));
-        Ok(self.connection().await?.client.call_and_keep_open(method, request).await?)
+        Ok(self.ensure_connection().await?.client.call_and_keep_open(method, request).await?)
     }
 
     /// Returns the current connection, or a new one if it is broken.
-    async fn connection(&self) -> Result<Connection, CallError> {
+    async fn ensure_connection(&self) -> Result<Connection, CallError> {
         let mut state = self.state.lock().await;
         if let Some(connection) = state.connection.take()
             && !connection.client.sender.is_closed()
@@ -126,83 +128,89 @@ impl Channel {
             state.connection = Some(connection.clone());
             return Ok(connection);
         }
-        let mut last = failed("no endpoints");
+        let mut last_error = call_failed("no endpoints");
         for _ in 0..self.endpoints.len() {
-            let endpoint = state.at % self.endpoints.len();
+            let endpoint = state.next_endpoint % self.endpoints.len();
             // Also if the caller gives up meanwhile, the next attempt goes elsewhere.
-            state.at = endpoint + 1;
+            state.next_endpoint = endpoint + 1;
             match self.connect(&self.endpoints[endpoint]).await {
                 Ok(client) => {
-                    let connection = Connection { client, endpoint, opened: Instant::now() };
+                    let connection = Connection { client, endpoint, opened_at: Instant::now() };
                     state.connection = Some(connection.clone());
                     return Ok(connection);
                 }
                 Err(CallError::Failed(error) | CallError::Refused(error)) => {
-                    last = failed(format!("{}: {error}", self.endpoints[endpoint]));
+                    last_error = call_failed(format!("{}: {error}", self.endpoints[endpoint]));
                 }
             }
         }
-        Err(last)
+        Err(last_error)
     }
 
     async fn connect(&self, endpoint: &str) -> Result<Client, CallError> {
         tokio::time::timeout(CONNECT_TIMEOUT, self.handshake(endpoint))
             .await
-            .unwrap_or_else(|_| Err(failed("no connection in time")))
+            .unwrap_or_else(|_| Err(call_failed("no connection in time")))
     }
 
     async fn handshake(&self, endpoint: &str) -> Result<Client, CallError> {
-        let tcp = TcpStream::connect(endpoint).await.map_err(failed)?;
-        tcp.set_nodelay(true).map_err(failed)?;
+        let tcp = TcpStream::connect(endpoint).await.map_err(call_failed)?;
+        tcp.set_nodelay(true).map_err(call_failed)?;
         let (scheme, stream): (_, Box<dyn Stream>) = match &self.tls {
             None => ("http", Box::new(tcp)),
             Some(tls) => {
                 let host = endpoint.rsplit_once(':').map_or(endpoint, |(host, _)| host);
-                let name = skiff_http::server_name(host).map_err(failed)?;
+                let name = skiff_http::server_name(host).map_err(call_failed)?;
                 let stream = skiff_http::connect_tls(tls.clone(), name, tcp).await;
-                ("https", Box::new(stream.map_err(failed)?))
+                ("https", Box::new(stream.map_err(call_failed)?))
             }
         };
         let connecting = skiff_http::connect_http2(stream, |settings| {
             settings.timer(TokioTimer::new()).adaptive_window(true).keep_alive_while_idle(true);
             settings.keep_alive_interval(PING_INTERVAL).keep_alive_timeout(PING_TIMEOUT);
         });
-        let (sender, _) = connecting.await.map_err(failed)?;
-        let origin = format!("{scheme}://{endpoint}").parse().map_err(failed)?;
+        let (sender, _) = connecting.await.map_err(call_failed)?;
+        let origin = format!("{scheme}://{endpoint}").parse().map_err(call_failed)?;
         // A page of a list or a batch of events may have any size.
         Ok(Client { sender, origin, max_answer_bytes: usize::MAX })
     }
 
     /// Drops the connection, so that the next call connects to the next
     /// endpoint.
-    pub(super) async fn leave(&self) {
+    pub(super) async fn drop_connection(&self) {
         self.state.lock().await.connection = None;
     }
 
-    /// Leaves the member that has failed a request which began at `asked`. Many requests fail
+    /// Leaves the member that has failed a request which began at `request_started_at`. Many requests fail
     /// together, and only the first one moves on.
-    pub(super) fn leave_after_failure(&self, asked: Instant) {
+    pub(super) fn switch_endpoint_after_failure(&self, request_started_at: Instant) {
         // A lock that is held for long means that a new connection is being made.
         if self.endpoints.len() > 1
             && let Ok(mut state) = self.state.try_lock()
-            && state.connection.take_if(|connection| connection.opened <= asked).is_some()
+            && state
+                .connection
+                .take_if(|connection| connection.opened_at <= request_started_at)
+                .is_some()
         {
-            self.moved.notify_waiters();
+            self.endpoint_changed.notify_waiters();
         }
     }
 
     /// Moves on until a member passes `check`, or only one is left to try.
-    pub(super) async fn select<T, C>(&self, check: impl Fn() -> C) -> Result<(), CallError>
+    pub(super) async fn select_working_endpoint<T, C>(
+        &self,
+        check: impl Fn() -> C,
+    ) -> Result<(), CallError>
     where
         C: Future<Output = Result<T, CallError>>,
     {
         for _ in 1..self.endpoints.len() {
-            let endpoint = &self.endpoints[self.connection().await?.endpoint];
+            let endpoint = &self.endpoints[self.ensure_connection().await?.endpoint];
             if matches!(tokio::time::timeout(CHECK_TIMEOUT, check()).await, Ok(Ok(_))) {
                 break;
             }
             tracing::warn!(endpoint, "this member of etcd does not answer, trying the next");
-            self.leave().await;
+            self.drop_connection().await;
         }
         Ok(())
     }
@@ -216,12 +224,13 @@ mod tests {
 
     #[test]
     fn trailers_have_the_status() {
-        let check = |code, why| CallError::from(grpc::Error::Status(Status::new(code, why)));
-        let refused = check(Code::InvalidArgument, "too large");
+        let error_for_status =
+            |code, why| CallError::from(grpc::Error::Status(Status::new(code, why)));
+        let refused = error_for_status(Code::InvalidArgument, "too large");
         assert!(matches!(refused, CallError::Refused(why) if why == "too large"));
-        let full = check(Code::ResourceExhausted, "space exceeded");
+        let full = error_for_status(Code::ResourceExhausted, "space exceeded");
         assert!(matches!(full, CallError::Refused(_)));
-        let failed = check(Code::Unavailable, "no leader");
+        let failed = error_for_status(Code::Unavailable, "no leader");
         assert!(matches!(failed, CallError::Failed(why) if why == "no leader (code 14)"));
     }
 

@@ -14,12 +14,12 @@ use skiff_clock::after;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use super::client::{Client, revision};
+use super::client::{Client, response_revision};
 use super::grpc::CallError;
 use super::proto::{
-    CREATED, Compare, EQUAL, KeyValue, LEASE_GRANT, LEASE_KEEP_ALIVE, LEASE_REVOKE,
-    LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveResponse, LeaseRequest, Nothing, Op,
-    Operand, PutRequest, TxnRequest,
+    CREATED, Compare, EQUAL, EmptyResponse, KeyValue, LEASE_GRANT, LEASE_KEEP_ALIVE, LEASE_REVOKE,
+    LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveResponse, LeaseRequest, Operand,
+    Operation, PutRequest, TxnRequest,
 };
 use crate::types::Leadership;
 use crate::view::Shared;
@@ -34,7 +34,7 @@ const RENEW_AFTER: Duration = Duration::from_secs(1);
 const GIVE_UP_AFTER: Duration = Duration::from_millis(2500);
 
 /// Pause before the next attempt to reach etcd.
-const RETRY: Duration = Duration::from_millis(500);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// Content of the leader's key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -45,7 +45,7 @@ pub(super) struct Leader {
 
 impl Leader {
     /// Parses the leader's key.
-    pub(super) fn of(kv: &KeyValue) -> Option<Self> {
+    pub(super) fn from_key_value(kv: &KeyValue) -> Option<Self> {
         let member = std::str::from_utf8(&kv.value).ok()?.parse().ok()?;
         Some(Self { member, term: kv.create_revision as u64 })
     }
@@ -53,7 +53,7 @@ impl Leader {
 
 /// State of the election, as the mirror sees it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(super) struct Seen {
+pub(super) struct ElectionState {
     pub(super) connected: bool,
     pub(super) leader: Option<Leader>,
 }
@@ -62,7 +62,7 @@ pub(super) struct Seen {
 pub(super) struct Candidate {
     client: Client,
     shared: Arc<Shared>,
-    seen_rx: watch::Receiver<Seen>,
+    election_rx: watch::Receiver<ElectionState>,
     resign_rx: watch::Receiver<bool>,
     /// Random number of each start: a restarted master counts as another one.
     member: u64,
@@ -72,96 +72,107 @@ impl Candidate {
     pub(super) fn new(
         client: Client,
         shared: Arc<Shared>,
-        seen_rx: watch::Receiver<Seen>,
+        election_rx: watch::Receiver<ElectionState>,
         resign_rx: watch::Receiver<bool>,
     ) -> Self {
         let member = rand::random();
         shared.counters.member.store(member, std::sync::atomic::Ordering::Relaxed);
-        Self { client, shared, seen_rx, resign_rx, member }
+        Self { client, shared, election_rx, resign_rx, member }
     }
 
     /// Runs until asked to resign.
     pub(super) async fn run(mut self) {
         loop {
-            let seen = *self.seen_rx.borrow_and_update();
-            self.announce(seen, false);
+            let election = *self.election_rx.borrow_and_update();
+            self.publish_leadership(election, false);
             if *self.resign_rx.borrow() {
                 return;
             }
-            if seen.connected && seen.leader.is_none() {
-                if let Err(error) = self.lead().await {
+            if election.connected && election.leader.is_none() {
+                if let Err(error) = self.try_to_lead().await {
                     tracing::warn!(%error, "cannot ask etcd for leadership, will try again");
-                    sleep(RETRY).await;
+                    sleep(RETRY_DELAY).await;
                 }
                 continue;
             }
             tokio::select! {
                 _ = self.resign_rx.changed() => {}
-                changed = self.seen_rx.changed() => if changed.is_err() { return },
+                changed = self.election_rx.changed() => if changed.is_err() { return },
             }
         }
     }
 
     /// Tries to become the leader. Returns when this master does not lead any
     /// more.
-    async fn lead(&mut self) -> Result<(), CallError> {
-        let asked = Instant::now();
-        let lease = self.in_time(self.grant()).await?;
-        let result = self.campaign(lease, asked).await;
-        self.announce(*self.seen_rx.borrow(), false);
+    async fn try_to_lead(&mut self) -> Result<(), CallError> {
+        let lease_requested_at = Instant::now();
+        let lease = self.with_timeout(self.request_lease()).await?;
+        let result = self.campaign(lease, lease_requested_at).await;
+        self.publish_leadership(*self.election_rx.borrow(), false);
         // Revoking the lease deletes the key, so that others need not wait for
         // its expiry.
         let request = LeaseRequest { id: lease };
-        let revoke = self.client.channel.call::<Nothing>(LEASE_REVOKE, &request);
-        if let Err(error) = self.in_time(revoke).await {
+        let revoke = self.client.channel.call::<EmptyResponse>(LEASE_REVOKE, &request);
+        if let Err(error) = self.with_timeout(revoke).await {
             tracing::debug!(%error, "the lease ends by itself");
         }
         result
     }
 
-    async fn campaign(&mut self, lease: i64, asked: Instant) -> Result<(), CallError> {
-        let absent = Compare {
+    async fn campaign(&mut self, lease: i64, lease_requested_at: Instant) -> Result<(), CallError> {
+        let key_is_absent = Compare {
             result: EQUAL,
             target: CREATED,
-            key: self.client.aside("leader"),
+            key: self.client.metadata_key("leader"),
             operand: Some(Operand::Created(0)),
         };
         let put = PutRequest {
-            key: self.client.aside("leader"),
+            key: self.client.metadata_key("leader"),
             value: self.member.to_string().into_bytes(),
             lease,
             prev_kv: false,
         };
         let request = TxnRequest {
-            compare: vec![absent],
-            success: vec![Op::Put(put).into()],
+            compare: vec![key_is_absent],
+            success: vec![Operation::Put(put).into()],
             failure: Vec::new(),
         };
-        let answer = self.in_time(self.client.txn(&request)).await?;
-        let at = revision(answer.header)?;
-        let me = Leader { member: self.member, term: at.0 };
-        // A new leader must first have received all writes of the previous one.
-        let until = if answer.succeeded { Some(me) } else { None };
-        let mut seen_rx = self.seen_rx.clone();
-        let seen = seen_rx.wait_for(|seen| match until {
-            Some(me) => seen.leader == Some(me),
-            None => seen.leader.is_some() || !seen.connected,
-        });
-        let seen = timeout(LEASE_TTL, seen).await.ok().and_then(Result::ok).map(|seen| *seen);
-        match seen {
-            Some(seen) if answer.succeeded => {
-                self.announce(seen, true);
-                self.hold(me, lease, asked).await;
-                Ok(())
+        let response = self.with_timeout(self.client.txn(&request)).await?;
+        let revision = response_revision(response.header)?;
+        let has_won = response.succeeded;
+        let this_master = Leader { member: self.member, term: revision.0 };
+
+        // Wait until the mirror shows the result of the election. For the winner, this ensures
+        // that it has received all writes of the previous leader before it starts to lead.
+        let mut election_rx = self.election_rx.clone();
+        let result_is_visible = election_rx.wait_for(|election| {
+            if has_won {
+                election.leader == Some(this_master)
+            } else {
+                election.leader.is_some() || !election.connected
             }
-            _ => Ok(()),
+        });
+        let election = match timeout(LEASE_TTL, result_is_visible).await {
+            Ok(Ok(election)) => *election,
+            Ok(Err(_)) | Err(_) => return Ok(()),
+        };
+
+        if has_won {
+            self.publish_leadership(election, true);
+            self.keep_renewing_lease(this_master, lease, lease_requested_at).await;
         }
+        Ok(())
     }
 
     /// Renews the lease until that fails, or another master leads.
-    async fn hold(&mut self, me: Leader, lease: i64, asked: Instant) {
-        let mut renew_at = after(asked, RENEW_AFTER);
-        let mut deadline = after(asked, GIVE_UP_AFTER);
+    async fn keep_renewing_lease(
+        &mut self,
+        this_master: Leader,
+        lease: i64,
+        lease_requested_at: Instant,
+    ) {
+        let mut renew_at = after(lease_requested_at, RENEW_AFTER);
+        let mut deadline = after(lease_requested_at, GIVE_UP_AFTER);
         loop {
             tokio::select! {
                 biased;
@@ -170,34 +181,34 @@ impl Candidate {
                     return;
                 }
                 _ = self.resign_rx.wait_for(|resign| *resign) => return,
-                lost = self.seen_rx.wait_for(|seen| seen.leader != Some(me)) => {
-                    drop(lost);
+                guard = self.election_rx.wait_for(|state| state.leader != Some(this_master)) => {
+                    drop(guard);
                     return;
                 }
                 () = sleep_until(renew_at) => {}
             }
-            let asked = Instant::now();
+            let renewal_requested_at = Instant::now();
             let request = LeaseRequest { id: lease };
             let renewal =
                 (self.client.channel).call::<LeaseKeepAliveResponse>(LEASE_KEEP_ALIVE, &request);
             match tokio::time::timeout_at(deadline, renewal).await {
-                Ok(Ok(answer)) if answer.ttl > 0 => {
-                    deadline = after(asked, GIVE_UP_AFTER);
-                    renew_at = after(asked, RENEW_AFTER);
+                Ok(Ok(response)) if response.ttl > 0 => {
+                    deadline = after(renewal_requested_at, GIVE_UP_AFTER);
+                    renew_at = after(renewal_requested_at, RENEW_AFTER);
                 }
                 Ok(Ok(_)) => return,
-                Ok(Err(_)) => renew_at = after(Instant::now(), RETRY),
+                Ok(Err(_)) => renew_at = after(Instant::now(), RETRY_DELAY),
                 Err(_) => {}
             }
         }
     }
 
-    async fn grant(&self) -> Result<i64, CallError> {
+    async fn request_lease(&self) -> Result<i64, CallError> {
         let request = LeaseGrantRequest { ttl: LEASE_TTL.as_secs() as i64 };
         Ok(self.client.channel.call::<LeaseGrantResponse>(LEASE_GRANT, &request).await?.id)
     }
 
-    async fn in_time<T>(
+    async fn with_timeout<T>(
         &self,
         call: impl Future<Output = Result<T, CallError>>,
     ) -> Result<T, CallError> {
@@ -206,15 +217,15 @@ impl Candidate {
             .unwrap_or_else(|_| Err(CallError::Failed("no answer in time".into())))
     }
 
-    fn announce(&self, seen: Seen, is_leader: bool) {
-        let leader = seen.leader.filter(|_| seen.connected);
+    fn publish_leadership(&self, election: ElectionState, is_leader: bool) {
+        let leader = election.leader.filter(|_| election.connected);
         let leadership = Leadership {
-            term: seen.leader.map_or(0, |leader| leader.term),
+            term: election.leader.map_or(0, |leader| leader.term),
             leader: leader.map(|leader| leader.member),
             is_leader,
         };
         self.shared
             .leadership_tx
-            .send_if_modified(|known| std::mem::replace(known, leadership) != leadership);
+            .send_if_modified(|published| std::mem::replace(published, leadership) != leadership);
     }
 }

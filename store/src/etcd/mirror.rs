@@ -18,11 +18,11 @@ use std::time::{Duration, Instant};
 use tokio::sync::watch;
 
 use super::EtcdConfig;
-use super::client::{Client, revision};
+use super::client::{Client, response_revision};
 use super::grpc::CallError;
-use super::lead::{Leader, Seen};
-use super::proto::{self, CompactRequest, Nothing, RangeRequest, WatchCreate, WatchRequest};
-use super::writer::entry;
+use super::lead::{ElectionState, Leader};
+use super::proto::{self, CompactRequest, EmptyResponse, RangeRequest, WatchCreate, WatchRequest};
+use super::writer::entry_from_etcd;
 use crate::encryption::Cipher;
 use crate::log::Position;
 use crate::state_machine::{Entries, StateMachine};
@@ -31,13 +31,13 @@ use crate::view::history::History;
 use crate::view::{Applied, Shared, Snapshot, View};
 
 /// Keys per answer while everything is loaded.
-const PAGE: i64 = 500;
+const KEYS_PER_PAGE: i64 = 500;
 
 /// Pause before the next attempt to reach etcd.
-const RETRY: Duration = Duration::from_millis(500);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// Number of revisions recorded with their time per window.
-const MARKS: u32 = 10;
+const SAMPLES_PER_WINDOW: u32 = 10;
 
 /// Mirror of the keys in etcd.
 pub(super) struct Mirror {
@@ -47,24 +47,24 @@ pub(super) struct Mirror {
     machine: StateMachine,
     leader: Option<Leader>,
     started: Instant,
-    window: Duration,
+    history_window: Duration,
     /// Revisions that are not compacted yet, with the time of their arrival.
-    marks: VecDeque<(Duration, Revision)>,
+    revision_samples: VecDeque<(Duration, Revision)>,
 }
 
 /// The reason why the watch has stopped.
-enum Stop {
+enum WatchStopReason {
     /// The connection was lost. Try again.
-    Lost(CallError),
+    ConnectionLost(CallError),
     /// etcd has compacted the next revisions. Load everything again.
     Compacted,
     /// A permanent error.
     Fatal(StoreError),
 }
 
-impl From<CallError> for Stop {
+impl From<CallError> for WatchStopReason {
     fn from(error: CallError) -> Self {
-        Self::Lost(error)
+        Self::ConnectionLost(error)
     }
 }
 
@@ -75,11 +75,11 @@ impl Mirror {
         cipher: Arc<Cipher>,
         config: &EtcdConfig,
     ) -> Result<Self, StoreError> {
-        let (machine, leader) = load(&client, &cipher).await?;
-        let at = machine.revision();
+        let (machine, leader) = load_entries_and_leader(&client, &cipher).await?;
+        let revision = machine.revision();
         // No members, so that every linearizable read asks etcd.
         let applied = Applied { position: Position::default(), members: Arc::default() };
-        let history = History::new(at, config.history_window, config.history_bytes);
+        let history = History::new(revision, config.history_window, config.history_bytes);
         let shared = Arc::new(Shared::new(View::new(&machine, applied, history)));
         Ok(Self {
             client,
@@ -88,8 +88,8 @@ impl Mirror {
             machine,
             leader,
             started: Instant::now(),
-            window: config.history_window,
-            marks: VecDeque::new(),
+            history_window: config.history_window,
+            revision_samples: VecDeque::new(),
         })
     }
 
@@ -98,78 +98,85 @@ impl Mirror {
     }
 
     /// Follows etcd until a permanent error.
-    pub(super) async fn run(mut self, seen_tx: watch::Sender<Seen>) {
+    pub(super) async fn run(mut self, election_tx: watch::Sender<ElectionState>) {
         let channel = Arc::clone(&self.client.channel);
         loop {
-            let stop = tokio::select! {
+            let reason = tokio::select! {
                 biased;
-                () = channel.moved.notified() => continue,
-                stop = self.follow(&seen_tx) => stop,
+                () = channel.endpoint_changed.notified() => continue,
+                reason = self.watch_until_stopped(&election_tx) => reason,
             };
-            match stop {
-                Stop::Lost(error) => {
+            match reason {
+                WatchStopReason::ConnectionLost(error) => {
                     tracing::warn!(%error, "lost the connection to etcd, will try again");
-                    seen_tx.send_modify(|seen| seen.connected = false);
-                    self.client.channel.leave().await;
-                    tokio::time::sleep(RETRY).await;
+                    election_tx.send_modify(|election| election.connected = false);
+                    self.client.channel.drop_connection().await;
+                    tokio::time::sleep(RETRY_DELAY).await;
                 }
-                Stop::Compacted => {
+                WatchStopReason::Compacted => {
                     tracing::warn!(
                         "etcd has compacted revisions that were not received yet, loading everything again"
                     );
                     match self.reload().await {
                         Ok(()) => {}
-                        Err(error @ StoreError::Disk(_)) => return self.fail(error),
+                        Err(error @ StoreError::Disk(_)) => {
+                            return self.stop_store_with_error(error);
+                        }
                         Err(error) => {
                             tracing::warn!(%error, "cannot load from etcd, will try again");
-                            tokio::time::sleep(RETRY).await;
+                            tokio::time::sleep(RETRY_DELAY).await;
                         }
                     }
                 }
-                Stop::Fatal(error) => return self.fail(error),
+                WatchStopReason::Fatal(error) => return self.stop_store_with_error(error),
             }
         }
     }
 
     /// Loads everything again, unless etcd was emptied in the missed revisions.
     async fn reload(&mut self) -> Result<(), StoreError> {
-        let (machine, leader) = load(&self.client, &self.cipher).await?;
-        let request = RangeRequest { key: self.client.aside("format"), ..RangeRequest::default() };
+        let (machine, leader) = load_entries_and_leader(&self.client, &self.cipher).await?;
+        let request =
+            RangeRequest { key: self.client.metadata_key("format"), ..RangeRequest::default() };
         let format = self.client.range(&request).await?;
-        // A master that starts on an emptied etcd writes the key again.
-        let known = self.machine.revision().0 as i64;
-        if format
-            .kvs
-            .first()
-            .is_none_or(|kv| kv.mod_revision > known && machine.entries().is_empty())
-        {
-            return Err(emptied());
+        // etcd was emptied if the format key is gone. But a master that starts on an emptied etcd
+        // writes that key again, so a newly written format key without any entries counts too.
+        let mirror_revision = self.machine.revision().0 as i64;
+        let was_emptied = match format.kvs.first() {
+            Some(kv) => kv.mod_revision > mirror_revision && machine.entries().is_empty(),
+            None => true,
+        };
+        if was_emptied {
+            return Err(etcd_emptied_error());
         }
-        self.replace(machine, leader);
+        self.replace_state(machine, leader);
         Ok(())
     }
 
-    fn fail(&self, error: StoreError) {
+    fn stop_store_with_error(&self, error: StoreError) {
         tracing::error!(%error, "the store has failed");
-        self.shared.end(error);
+        self.shared.set_stop_reason(error);
     }
 
-    async fn follow(&mut self, seen_tx: &watch::Sender<Seen>) -> Stop {
-        match self.try_follow(seen_tx).await {
+    async fn watch_until_stopped(
+        &mut self,
+        election_tx: &watch::Sender<ElectionState>,
+    ) -> WatchStopReason {
+        match self.watch_and_apply_events(election_tx).await {
             Ok(never) => match never {},
-            Err(stop) => stop,
+            Err(reason) => reason,
         }
     }
 
-    async fn try_follow(
+    async fn watch_and_apply_events(
         &mut self,
-        seen_tx: &watch::Sender<Seen>,
-    ) -> Result<std::convert::Infallible, Stop> {
-        let newest = self.client.newest().await?;
+        election_tx: &watch::Sender<ElectionState>,
+    ) -> Result<std::convert::Infallible, WatchStopReason> {
+        let newest = self.client.newest_revision().await?;
         if newest < self.machine.revision() {
             // etcd was restored from a backup: it would reuse revisions that
             // clients have seen, with other content.
-            return Err(Stop::Fatal(StoreError::Disk(format!(
+            return Err(WatchStopReason::Fatal(StoreError::Disk(format!(
                 "etcd is at revision {newest} and has been at {} before",
                 self.machine.revision()
             ))));
@@ -181,96 +188,111 @@ impl Mirror {
             start_revision: self.machine.revision().0 as i64 + 1,
         };
         let request = WatchRequest { create: Some(create) };
-        let mut answers = self.client.channel.stream(proto::WATCH, &request).await?;
+        let mut responses = self.client.channel.open_stream(proto::WATCH, &request).await?;
         loop {
-            let answer: proto::WatchResponse = (answers.next().await.map_err(CallError::from)?)
-                .ok_or_else(|| CallError::Failed("the stream has ended".into()))?;
-            if answer.compact_revision > 0 {
-                return Err(Stop::Compacted);
+            let response: Option<proto::WatchResponse> =
+                responses.next().await.map_err(CallError::from)?;
+            let response =
+                response.ok_or_else(|| CallError::Failed("the stream has ended".into()))?;
+            if response.compact_revision > 0 {
+                return Err(WatchStopReason::Compacted);
             }
-            if answer.canceled {
-                return Err(Stop::Lost(CallError::Failed(answer.cancel_reason)));
+            if response.canceled {
+                return Err(WatchStopReason::ConnectionLost(CallError::Failed(
+                    response.cancel_reason,
+                )));
             }
-            self.apply(answer.events).map_err(Stop::Fatal)?;
-            let seen = Seen { connected: true, leader: self.leader };
-            seen_tx.send_if_modified(|known| std::mem::replace(known, seen) != seen);
-            self.compact().await?;
+            self.apply_events(response.events).map_err(WatchStopReason::Fatal)?;
+            let election = ElectionState { connected: true, leader: self.leader };
+            election_tx
+                .send_if_modified(|published| std::mem::replace(published, election) != election);
+            self.compact_old_revisions().await?;
         }
     }
 
     /// Applies and publishes the events of one answer, which are whole
     /// revisions.
-    fn apply(&mut self, events: Vec<proto::Event>) -> Result<(), StoreError> {
+    fn apply_events(&mut self, events: Vec<proto::Event>) -> Result<(), StoreError> {
         let Some(last) = events.iter().filter_map(|event| event.kv.as_ref()).last() else {
             return Ok(());
         };
         let newest = Revision(last.mod_revision as u64);
-        let [leader_key, format_key] = ["leader", "format"].map(|name| self.client.aside(name));
+        let leader_key = self.client.metadata_key("leader");
+        let format_key = self.client.metadata_key("format");
         let mut changes = Vec::new();
         for event in events {
             let Some(kv) = event.kv else { continue };
             let deleted = event.kind == proto::DELETE;
             if deleted && kv.key == format_key {
                 // If these deletions were published, nodes would remove their pods.
-                return Err(emptied());
+                return Err(etcd_emptied_error());
             }
             if kv.key == leader_key {
-                self.leader = if deleted { None } else { Leader::of(&kv) };
+                self.leader = if deleted { None } else { Leader::from_key_value(&kv) };
             }
-            let Some(key) = self.client.key(&kv.key).map(Key::from) else { continue };
-            let at = Revision(kv.mod_revision as u64);
-            let now = if deleted { None } else { Some(entry(key.clone(), &kv, &self.cipher)?) };
-            changes.extend(self.machine.mirror(&key, now, at));
+            let Some(key) = self.client.store_key(&kv.key).map(Key::from) else { continue };
+            let revision = Revision(kv.mod_revision as u64);
+            let new_entry =
+                if deleted { None } else { Some(entry_from_etcd(key.clone(), &kv, &self.cipher)?) };
+            changes.extend(self.machine.apply_external_change(&key, new_entry, revision));
         }
         self.machine.advance_to(newest);
-        self.publish(|history, now| {
+        self.publish_state(|history, now| {
             history.push(changes, now);
-            history.reach(newest);
+            history.advance_without_events(newest);
         });
         Ok(())
     }
 
     /// Replaces the state by a newly loaded one. The history in between is
     /// unknown.
-    fn replace(&mut self, machine: StateMachine, leader: Option<Leader>) {
+    fn replace_state(&mut self, machine: StateMachine, leader: Option<Leader>) {
         self.machine = machine;
         self.leader = leader;
-        let at = self.machine.revision();
-        self.publish(|history, _| history.drop_through(at));
+        let revision = self.machine.revision();
+        self.publish_state(|history, _| history.drop_through(revision));
     }
 
-    fn publish(&self, change: impl FnOnce(&mut History, Duration)) {
+    fn publish_state(&self, update_history: impl FnOnce(&mut History, Duration)) {
         let revision = self.machine.revision();
         {
             let mut view = self.shared.view.write();
-            change(&mut view.history, self.started.elapsed());
+            update_history(&mut view.history, self.started.elapsed());
             view.snapshot = Snapshot::new(self.machine.entries().clone(), revision);
             view.digest = self.machine.digest();
             view.bytes = self.machine.bytes();
         }
-        self.shared.announce(revision);
+        self.shared.announce_revision(revision);
     }
 
     /// Compacts etcd's history beyond the window, on the leader.
-    async fn compact(&mut self) -> Result<(), CallError> {
+    async fn compact_old_revisions(&mut self) -> Result<(), CallError> {
         let now = self.started.elapsed();
-        let step = self.window.checked_div(MARKS).unwrap_or_default();
-        if self.marks.back().is_none_or(|(at, _)| now.saturating_sub(*at) >= step) {
-            self.marks.push_back((now, self.machine.revision()));
-        }
-        let mut past = None;
-        while let Some((at, revision)) = self.marks.front().copied()
-            && now.saturating_sub(at) > self.window
+        let sample_interval =
+            self.history_window.checked_div(SAMPLES_PER_WINDOW).unwrap_or_default();
+        let last_sample = self.revision_samples.back();
+        if last_sample
+            .is_none_or(|(arrived_at, _)| now.saturating_sub(*arrived_at) >= sample_interval)
         {
-            self.marks.pop_front();
-            past = Some(revision);
+            self.revision_samples.push_back((now, self.machine.revision()));
         }
-        let Some(past) = past.filter(|_| self.shared.leadership_tx.borrow().is_leader) else {
+
+        // Find the newest sampled revision that has left the history window.
+        let mut newest_expired = None;
+        while let Some((arrived_at, revision)) = self.revision_samples.front().copied()
+            && now.saturating_sub(arrived_at) > self.history_window
+        {
+            self.revision_samples.pop_front();
+            newest_expired = Some(revision);
+        }
+        let Some(expired) = newest_expired else { return Ok(()) };
+        if !self.shared.leadership_tx.borrow().is_leader {
             return Ok(());
-        };
-        let request = CompactRequest { revision: past.0 as i64 };
-        match self.client.channel.call::<Nothing>(proto::COMPACT, &request).await {
-            Ok(_) => tracing::debug!(revision = past.0, "etcd compacted"),
+        }
+
+        let request = CompactRequest { revision: expired.0 as i64 };
+        match self.client.channel.call::<EmptyResponse>(proto::COMPACT, &request).await {
+            Ok(_) => tracing::debug!(revision = expired.0, "etcd compacted its history"),
             // Another client, or etcd itself, was faster.
             Err(error) => tracing::debug!(%error, "etcd did not compact"),
         }
@@ -278,36 +300,40 @@ impl Mirror {
     }
 }
 
-fn emptied() -> StoreError {
+fn etcd_emptied_error() -> StoreError {
     StoreError::Disk("etcd was emptied; restore its data".into())
 }
 
 /// Loads all entries and the leader, at one revision.
-async fn load(
+async fn load_entries_and_leader(
     client: &Client,
     cipher: &Cipher,
 ) -> Result<(StateMachine, Option<Leader>), StoreError> {
-    let request = RangeRequest { key: client.aside("leader"), ..RangeRequest::default() };
-    let answer = client.range(&request).await?;
-    let at = revision(answer.header)?;
-    let leader = answer.kvs.first().and_then(Leader::of);
-    let all = KeyRange::prefix(&format!("{}/", client.prefix));
-    let end = all.end.as_deref().unwrap_or("\0").as_bytes().to_vec();
-    let mut from = all.start.as_bytes().to_vec();
+    let request = RangeRequest { key: client.metadata_key("leader"), ..RangeRequest::default() };
+    let response = client.range(&request).await?;
+    let revision = response_revision(response.header)?;
+    let leader = response.kvs.first().and_then(Leader::from_key_value);
+    let all_keys = KeyRange::prefix(&format!("{}/", client.prefix));
+    let range_end = all_keys.end.as_deref().unwrap_or("\0").as_bytes().to_vec();
+    let mut page_start = all_keys.start.as_bytes().to_vec();
     let mut entries = Entries::new();
     loop {
-        let request =
-            RangeRequest { key: from, range_end: end.clone(), limit: PAGE, revision: at.0 as i64 };
-        let answer = client.range(&request).await?;
-        for kv in &answer.kvs {
-            let Some(key) = client.key(&kv.key).map(Key::from) else { continue };
-            entries.insert(key.clone(), Arc::new(entry(key, kv, cipher)?));
+        let request = RangeRequest {
+            key: page_start,
+            range_end: range_end.clone(),
+            limit: KEYS_PER_PAGE,
+            revision: revision.0 as i64,
+        };
+        let page = client.range(&request).await?;
+        for kv in &page.kvs {
+            let Some(key) = client.store_key(&kv.key).map(Key::from) else { continue };
+            entries.insert(key.clone(), Arc::new(entry_from_etcd(key, kv, cipher)?));
         }
-        match answer.kvs.last() {
-            Some(last) if answer.more => {
-                from = [&last.key[..], &[0]].concat();
+        match page.kvs.last() {
+            Some(last) if page.more => {
+                page_start = [&last.key[..], &[0]].concat();
             }
-            _ => return Ok((StateMachine::restore(entries, at), leader)),
+            _ => return Ok((StateMachine::restore(entries, revision), leader)),
         }
     }
 }

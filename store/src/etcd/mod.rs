@@ -47,14 +47,14 @@ use crate::encryption::Cipher;
 use crate::messages::request::Request;
 use crate::types::StoreError;
 use client::Client;
-use config::client_config;
+use config::tls_client_config;
 pub use config::{EtcdConfig, EtcdTls};
 use format::check_format;
 use grpc::Channel;
-use lead::{Candidate, Seen};
+use lead::{Candidate, ElectionState};
 use mirror::Mirror;
 pub(crate) use writer::Writer;
-use writer::late;
+use writer::timeout_error;
 
 /// Loads all keys, then follows etcd and serves `requests` until it is asked to
 /// close or all handles are dropped.
@@ -67,55 +67,56 @@ pub(crate) async fn open(
     if config.endpoints.is_empty() {
         return Err(StoreError::Invalid("no etcd endpoint is named".into()));
     }
-    let tls = config.tls.as_ref().map(client_config).transpose()?;
+    let tls = config.tls.as_ref().map(tls_client_config).transpose()?;
     let client = Client {
         channel: Arc::new(Channel::new(config.endpoints.clone(), tls)),
         prefix: config.prefix.as_str().into(),
     };
-    client.channel.select(|| client.newest()).await?;
+    client.channel.select_working_endpoint(|| client.newest_revision()).await?;
     let opening = async {
         check_format(&client, &cipher, reserve).await?;
         Mirror::load(client.clone(), cipher.clone(), config).await
     };
     let mirror = timeout(config.request_timeout, opening)
         .await
-        .map_err(|_| late(config.request_timeout))??;
+        .map_err(|_| timeout_error(config.request_timeout))??;
     let shared = mirror.shared();
     let writer = Writer { client, shared, cipher, request_timeout: config.request_timeout };
-    tokio::spawn(serve(mirror, writer.clone(), requests));
+    tokio::spawn(run_store_tasks(mirror, writer.clone(), requests));
     Ok(writer)
 }
 
 /// Runs all tasks of a store on etcd.
-async fn serve(mirror: Mirror, writer: Writer, mut requests: mpsc::Receiver<Request>) {
-    let (seen_tx, seen_rx) = watch::channel(Seen::default());
+async fn run_store_tasks(mirror: Mirror, writer: Writer, mut requests: mpsc::Receiver<Request>) {
+    let (election_tx, election_rx) = watch::channel(ElectionState::default());
     let resign_tx = watch::Sender::new(false);
     let candidate = Candidate::new(
         writer.client.clone(),
         writer.shared.clone(),
-        seen_rx,
+        election_rx,
         resign_tx.subscribe(),
     );
-    let mut following = JoinSet::new();
-    following.spawn(mirror.run(seen_tx));
-    let mut leading = JoinSet::new();
-    leading.spawn(candidate.run());
+    let mut mirror_task = JoinSet::new();
+    mirror_task.spawn(mirror.run(election_tx));
+    let mut election_task = JoinSet::new();
+    election_task.spawn(candidate.run());
     // Each request is a task: etcd orders them, and a slow one must not delay
     // the others. The API server limits their number.
-    let mut calls = JoinSet::new();
-    let mut closer = None;
-    while closer.is_none() {
+    let mut request_tasks = JoinSet::new();
+    let mut close_reply = None;
+    while close_reply.is_none() {
         let request = tokio::select! {
             request = requests.recv() => request,
-            Some(_) = calls.join_next() => continue,
+            Some(_) = request_tasks.join_next() => continue,
         };
         let writer = writer.clone();
         match request {
             Some(Request::Commit { txn, reply }) => {
-                calls.spawn(async move { drop(reply.send(writer.commit(&txn).await)) });
+                request_tasks.spawn(async move { drop(reply.send(writer.commit(&txn).await)) });
             }
             Some(Request::Read { reply }) => {
-                calls.spawn(async move { drop(reply.send(writer.latest().await)) });
+                request_tasks
+                    .spawn(async move { drop(reply.send(writer.latest_snapshot().await)) });
             }
             Some(Request::Change { reply, .. }) => {
                 let why = "etcd has members of its own, see `etcdctl member`";
@@ -130,20 +131,20 @@ async fn serve(mirror: Mirror, writer: Writer, mut requests: mpsc::Receiver<Requ
                 | Request::Rewrite { .. }
                 | Request::Wake,
             ) => {}
-            Some(Request::Close { reply }) => closer = Some(reply),
+            Some(Request::Close { reply }) => close_reply = Some(reply),
             None => break,
         }
     }
-    while calls.join_next().await.is_some() {}
+    while request_tasks.join_next().await.is_some() {}
     resign_tx.send_replace(true);
     // If etcd does not answer, the lease expires by itself.
-    let _ = timeout(lead::LEASE_TTL, leading.join_next()).await;
-    leading.shutdown().await;
-    following.shutdown().await;
-    writer.shared.end(StoreError::Closed);
+    let _ = timeout(lead::LEASE_TTL, election_task.join_next()).await;
+    election_task.shutdown().await;
+    mirror_task.shutdown().await;
+    writer.shared.set_stop_reason(StoreError::Closed);
     drop(requests);
-    if let Some(closer) = closer {
+    if let Some(close_reply) = close_reply {
         // Sending fails if the caller of close has stopped waiting.
-        let _ = closer.send(Ok(()));
+        let _ = close_reply.send(Ok(()));
     }
 }

@@ -93,12 +93,12 @@ pub(super) struct DeleteResponse {
 
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct RequestOp {
-    #[prost(oneof = "Op", tags = "1, 2, 3")]
-    pub(super) request: Option<Op>,
+    #[prost(oneof = "Operation", tags = "1, 2, 3")]
+    pub(super) request: Option<Operation>,
 }
 
 #[derive(Clone, PartialEq, prost::Oneof)]
-pub(super) enum Op {
+pub(super) enum Operation {
     #[prost(message, tag = "1")]
     Range(RangeRequest),
     #[prost(message, tag = "2")]
@@ -180,7 +180,7 @@ pub(super) struct CompactRequest {
 
 /// An answer whose content is not used.
 #[derive(Clone, PartialEq, Message)]
-pub(super) struct Nothing {}
+pub(super) struct EmptyResponse {}
 
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct WatchRequest {
@@ -249,8 +249,8 @@ pub(super) struct LeaseKeepAliveResponse {
     pub(super) ttl: i64,
 }
 
-impl From<Op> for RequestOp {
-    fn from(request: Op) -> Self {
+impl From<Operation> for RequestOp {
+    fn from(request: Operation) -> Self {
         Self { request: Some(request) }
     }
 }

@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use tokio::time::timeout;
 
-use super::client::{Client, revision};
+use super::client::{Client, response_revision};
 use super::format::write_format;
 use super::proto::{
-    self, CREATED, DeleteRequest, EQUAL, GREATER, KeyValue, MODIFIED, Op, Operand, PutRequest,
-    RangeRequest, Response, TxnRequest, TxnResponse,
+    self, CREATED, DeleteRequest, EQUAL, GREATER, KeyValue, MODIFIED, Operand, Operation,
+    PutRequest, RangeRequest, Response, TxnRequest, TxnResponse,
 };
 use crate::encryption::{Cipher, EncryptionError};
 use crate::state_machine;
@@ -31,17 +31,17 @@ impl Writer {
     pub(super) async fn commit(&self, txn: &[u8]) -> Result<Committed, StoreError> {
         let invalid = |error: &dyn std::fmt::Display| StoreError::Invalid(error.to_string());
         let txn = wire::decode_txn(txn, &self.cipher).map_err(|error| invalid(&error))?;
-        let request = self.request(&txn).map_err(|error| invalid(&error))?;
-        self.in_time(async {
-            let answer = self.client.txn(&request).await?;
-            let at = revision(answer.header.clone())?;
+        let request = self.etcd_txn_request(&txn).map_err(|error| invalid(&error))?;
+        self.with_timeout(async {
+            let response = self.client.txn(&request).await?;
+            let revision = response_revision(response.header.clone())?;
             // After a refusal too: a client that tries again must see the
             // conflicting state.
-            self.reach(at).await?;
-            if answer.succeeded {
-                self.committed(&txn, at, answer)
+            self.wait_for_mirror(revision).await?;
+            if response.succeeded {
+                self.committed_from_response(&txn, revision, response)
             } else {
-                Err(self.refused(&txn, answer)?)
+                Err(self.failed_condition_error(&txn, response)?)
             }
         })
         .await
@@ -49,9 +49,9 @@ impl Writer {
 
     /// Returns a state that includes all writes that etcd acknowledged before
     /// the call.
-    pub(super) async fn latest(&self) -> Result<Snapshot, StoreError> {
-        self.in_time(async {
-            self.reach(self.client.newest().await?).await?;
+    pub(super) async fn latest_snapshot(&self) -> Result<Snapshot, StoreError> {
+        self.with_timeout(async {
+            self.wait_for_mirror(self.client.newest_revision().await?).await?;
             Ok(self.shared.view.read().snapshot.clone())
         })
         .await
@@ -61,81 +61,89 @@ impl Writer {
     /// current one. They get new revisions.
     pub(crate) async fn reencrypt(&self, snapshot: &Snapshot) -> Result<(), StoreError> {
         let invalid = |error: &dyn std::fmt::Display| StoreError::Invalid(error.to_string());
-        let current = self.cipher.current();
+        let current_cipher = self.cipher.with_current_key_only();
         let encrypted = snapshot.entries().values().filter(|entry| entry.encrypted);
         let keys = Vec::from_iter(encrypted.map(|entry| entry.key.clone()));
         for key in keys {
-            let request = RangeRequest { key: self.client.name(&key), ..RangeRequest::default() };
-            let found = self.in_time(async { Ok(self.client.range(&request).await?) }).await?;
-            let is_stale = |kv: &&KeyValue| wire::decode_draft(&key, &kv.value, &current).is_err();
-            let Some(kv) = found.kvs.first().filter(is_stale) else { continue };
-            let draft =
-                wire::decode_draft(&key, &kv.value, &self.cipher).map_err(|e| invalid(&e))?;
+            let request =
+                RangeRequest { key: self.client.etcd_key(&key), ..RangeRequest::default() };
+            let response =
+                self.with_timeout(async { Ok(self.client.range(&request).await?) }).await?;
+            let has_old_key =
+                |kv: &&KeyValue| wire::decode_draft(&key, &kv.value, &current_cipher).is_err();
+            let Some(kv) = response.kvs.first().filter(has_old_key) else { continue };
+            let draft = wire::decode_draft(&key, &kv.value, &self.cipher)
+                .map_err(|error| invalid(&error))?;
             // If the condition fails, another write has used the current key.
             let unchanged = Compare::Unchanged(key.clone(), Revision(kv.mod_revision as u64));
             let txn = Txn::default().when(unchanged).write(Write::Put(key, draft));
-            let request = self.request(&txn).map_err(|error| invalid(&error))?;
-            self.in_time(async { Ok(self.client.txn(&request).await?) }).await?;
+            let request = self.etcd_txn_request(&txn).map_err(|error| invalid(&error))?;
+            self.with_timeout(async { Ok(self.client.txn(&request).await?) }).await?;
         }
-        self.in_time(write_format(&self.client, &current)).await
+        self.with_timeout(write_format(&self.client, &current_cipher)).await
     }
 
     /// Waits until the mirror has reached `revision`.
-    async fn reach(&self, revision: Revision) -> Result<(), StoreError> {
+    async fn wait_for_mirror(&self, revision: Revision) -> Result<(), StoreError> {
         let mut newest_rx = self.shared.newest_tx.subscribe();
         newest_rx.wait_for(|newest| *newest >= revision).await.map_err(|_| StoreError::Closed)?;
         Ok(())
     }
 
-    async fn in_time<T>(
+    async fn with_timeout<T>(
         &self,
         work: impl Future<Output = Result<T, StoreError>>,
     ) -> Result<T, StoreError> {
-        let mut ended_rx = self.shared.ended_tx.subscribe();
-        let asked = tokio::time::Instant::now();
+        let mut ended_rx = self.shared.stop_reason_tx.subscribe();
+        let started_at = tokio::time::Instant::now();
         let result = tokio::select! {
             biased;
-            _ = ended_rx.wait_for(Option::is_some) => Err(self.shared.ended()),
+            _ = ended_rx.wait_for(Option::is_some) => Err(self.shared.stop_reason()),
             result = timeout(self.request_timeout, work) => {
-                result.unwrap_or_else(|_| Err(late(self.request_timeout)))
+                result.unwrap_or_else(|_| Err(timeout_error(self.request_timeout)))
             }
         };
         if matches!(result, Err(StoreError::Unavailable(_))) {
-            self.client.channel.leave_after_failure(asked);
+            self.client.channel.switch_endpoint_after_failure(started_at);
         }
         result
     }
 
-    fn request(&self, txn: &Txn) -> Result<TxnRequest, EncryptionError> {
-        let write = |write: &Write| -> Result<proto::RequestOp, EncryptionError> {
+    fn etcd_txn_request(&self, txn: &Txn) -> Result<TxnRequest, EncryptionError> {
+        let to_operation = |write: &Write| -> Result<proto::RequestOp, EncryptionError> {
             Ok(match write {
-                Write::Put(key, draft) => Op::Put(PutRequest {
-                    key: self.client.name(key),
+                Write::Put(key, draft) => Operation::Put(PutRequest {
+                    key: self.client.etcd_key(key),
                     value: wire::encode_draft(key, draft, &self.cipher)?,
                     lease: 0,
                     prev_kv: true,
                 }),
-                Write::Delete(key) => {
-                    Op::Delete(DeleteRequest { key: self.client.name(key), prev_kv: true })
-                }
+                Write::Delete(key) => Operation::Delete(DeleteRequest {
+                    key: self.client.etcd_key(key),
+                    prev_kv: true,
+                }),
             }
             .into())
         };
         Ok(TxnRequest {
-            compare: txn.compares.iter().map(|compare| self.compare(compare)).collect(),
-            success: txn.writes.iter().map(write).collect::<Result<_, _>>()?,
-            failure: txn.compares.iter().map(|compare| self.look(compare)).collect(),
+            compare: txn.compares.iter().map(|compare| self.etcd_compare(compare)).collect(),
+            success: txn.writes.iter().map(to_operation).collect::<Result<_, _>>()?,
+            failure: txn
+                .compares
+                .iter()
+                .map(|compare| self.read_condition_key_op(compare))
+                .collect(),
         })
     }
 
-    fn compare(&self, compare: &Compare) -> proto::Compare {
+    fn etcd_compare(&self, compare: &Compare) -> proto::Compare {
         let (key, result, target, operand) = match compare {
             // The term is the revision at which the leader's key was created.
             Compare::Term(term) => {
                 return proto::Compare {
                     result: EQUAL,
                     target: CREATED,
-                    key: self.client.aside("leader"),
+                    key: self.client.metadata_key("leader"),
                     operand: Some(Operand::Created(*term as i64)),
                 };
             }
@@ -145,46 +153,53 @@ impl Writer {
             // No key was ever modified at revision zero, but etcd would take
             // zero for a missing key.
             Compare::Unchanged(key, Revision(0)) => (key, EQUAL, MODIFIED, Operand::Modified(-1)),
-            Compare::Unchanged(key, at) => (key, EQUAL, MODIFIED, Operand::Modified(at.0 as i64)),
+            Compare::Unchanged(key, revision) => {
+                (key, EQUAL, MODIFIED, Operand::Modified(revision.0 as i64))
+            }
         };
-        proto::Compare { result, target, key: self.client.name(key), operand: Some(operand) }
+        proto::Compare { result, target, key: self.client.etcd_key(key), operand: Some(operand) }
     }
 
     /// Request for the current state of a condition's key, for the case that it
     /// fails.
-    fn look(&self, compare: &Compare) -> proto::RequestOp {
+    fn read_condition_key_op(&self, compare: &Compare) -> proto::RequestOp {
         let key = match compare {
             Compare::Absent(key) | Compare::Present(key) | Compare::Unchanged(key, _) => {
-                self.client.name(key)
+                self.client.etcd_key(key)
             }
-            Compare::Term(_) => self.client.aside("leader"),
+            Compare::Term(_) => self.client.metadata_key("leader"),
         };
-        Op::Range(RangeRequest { key, ..RangeRequest::default() }).into()
+        Operation::Range(RangeRequest { key, ..RangeRequest::default() }).into()
     }
 
     /// Result of a successful transaction.
-    fn committed(
+    fn committed_from_response(
         &self,
         txn: &Txn,
-        at: Revision,
-        answer: TxnResponse,
+        revision: Revision,
+        txn_response: TxnResponse,
     ) -> Result<Committed, StoreError> {
-        let mut committed = Committed { revision: at, entries: Vec::new(), deleted: Vec::new() };
-        for (write, response) in txn.writes.iter().zip(answer.responses) {
+        let mut committed = Committed { revision, entries: Vec::new(), deleted: Vec::new() };
+        for (write, response) in txn.writes.iter().zip(txn_response.responses) {
             match (write, response.response) {
                 (Write::Put(key, draft), Some(Response::Put(put))) => {
-                    let created = put.prev_kv.map_or(at, |kv| Revision(kv.create_revision as u64));
+                    let created =
+                        put.prev_kv.map_or(revision, |kv| Revision(kv.create_revision as u64));
                     committed.entries.push(Arc::new(Entry {
                         key: key.clone(),
-                        value: state_machine::insert_revision(draft.clone(), at),
+                        value: state_machine::insert_revision(draft.clone(), revision),
                         created,
-                        modified: at,
+                        modified: revision,
                         encrypted: draft.encrypted,
                     }));
                 }
                 (Write::Delete(key), Some(Response::Delete(delete))) => {
                     for kv in &delete.prev_kvs {
-                        committed.deleted.push(Arc::new(entry(key.clone(), kv, &self.cipher)?));
+                        committed.deleted.push(Arc::new(entry_from_etcd(
+                            key.clone(),
+                            kv,
+                            &self.cipher,
+                        )?));
                     }
                 }
                 _ => return Err(StoreError::Unavailable("etcd answers something else".into())),
@@ -194,26 +209,30 @@ impl Writer {
     }
 
     /// Error for the first condition that did not hold.
-    fn refused(&self, txn: &Txn, answer: TxnResponse) -> Result<StoreError, StoreError> {
-        for (compare, response) in txn.compares.iter().zip(answer.responses) {
+    fn failed_condition_error(
+        &self,
+        txn: &Txn,
+        txn_response: TxnResponse,
+    ) -> Result<StoreError, StoreError> {
+        for (compare, response) in txn.compares.iter().zip(txn_response.responses) {
             let Some(Response::Range(range)) = response.response else { continue };
-            let found = range.kvs.first();
-            let (key, holds) = match compare {
+            let current_kv = range.kvs.first();
+            let (key, is_met) = match compare {
                 Compare::Term(term)
-                    if found.is_none_or(|kv| kv.create_revision as u64 != *term) =>
+                    if current_kv.is_none_or(|kv| kv.create_revision as u64 != *term) =>
                 {
                     return Ok(StoreError::Deposed { term: *term });
                 }
                 Compare::Term(_) => continue,
-                Compare::Absent(key) => (key, found.is_none()),
-                Compare::Present(key) => (key, found.is_some()),
-                Compare::Unchanged(key, at) => {
-                    (key, found.is_some_and(|kv| kv.mod_revision as u64 == at.0))
+                Compare::Absent(key) => (key, current_kv.is_none()),
+                Compare::Present(key) => (key, current_kv.is_some()),
+                Compare::Unchanged(key, revision) => {
+                    (key, current_kv.is_some_and(|kv| kv.mod_revision as u64 == revision.0))
                 }
             };
-            if !holds {
-                let current = found
-                    .map(|kv| entry(key.clone(), kv, &self.cipher).map(Arc::new))
+            if !is_met {
+                let current = current_kv
+                    .map(|kv| entry_from_etcd(key.clone(), kv, &self.cipher).map(Arc::new))
                     .transpose()?;
                 return Ok(StoreError::Conflict { key: key.clone(), current });
             }
@@ -223,12 +242,16 @@ impl Writer {
 }
 
 /// Error for a request that has timed out.
-pub(super) fn late(after: Duration) -> StoreError {
-    StoreError::Unavailable(format!("etcd did not answer within {} s", after.as_secs_f32()))
+pub(super) fn timeout_error(time_limit: Duration) -> StoreError {
+    StoreError::Unavailable(format!("etcd did not answer within {} s", time_limit.as_secs_f32()))
 }
 
 /// Converts a key and value from etcd to an entry.
-pub(super) fn entry(key: Key, kv: &KeyValue, cipher: &Cipher) -> Result<Entry, StoreError> {
+pub(super) fn entry_from_etcd(
+    key: Key,
+    kv: &KeyValue,
+    cipher: &Cipher,
+) -> Result<Entry, StoreError> {
     let draft = wire::decode_draft(&key, &kv.value, cipher)
         .map_err(|error| StoreError::Disk(format!("etcd's value of {key}: {error}")))?;
     let modified = Revision(kv.mod_revision as u64);

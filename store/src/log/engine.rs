@@ -32,25 +32,25 @@ use raft_engine::{Command, Config, Engine, LogBatch, MessageExt, ReadableSize, R
 
 use super::files::{self, LogFiles};
 use super::tail::{self, Damage};
-use super::{FIRST, LogError, LogStore, Position, entry_bytes, limit};
+use super::{FIRST_POSITION, LogError, LogStore, Position, entry_bytes, truncate_to_bytes};
 use crate::members::Members;
 use crate::wire::{self, Kind, WireError, put_u64};
 
 /// The engine supports many groups; the store uses one.
-const GROUP: u64 = 1;
+const RAFT_GROUP_ID: u64 = 1;
 
 const FILE_SIZE: ReadableSize = ReadableSize::mb(8);
 
 /// Maximum bytes of entries kept in memory beyond those of the last append.
 const MAX_RECENT_BYTES: u64 = 256 << 10;
 
-const MARK: &[u8] = b"mark";
-const BOOTSTRAP: &[u8] = b"bootstrap";
-const TRUNCATED: &[u8] = b"truncated";
+const MARKER_KEY: &[u8] = b"mark";
+const BOOTSTRAP_KEY: &[u8] = b"bootstrap";
+const TRUNCATED_KEY: &[u8] = b"truncated";
 
 /// File that is written when the log is closed cleanly, and removed when it is
 /// opened.
-const CLOSED: &str = "CLOSED";
+const CLOSED_FILE: &str = "CLOSED";
 
 struct RaftEntry;
 
@@ -69,7 +69,7 @@ pub(crate) struct EngineLog {
     bootstrap: Option<Members>,
     hard_state: HardState,
     /// Ordinal of the last batch.
-    ordinal: u64,
+    last_batch_number: u64,
     truncated: Position,
     last_index: u64,
     /// The newest entries, without gaps up to `last_index`.
@@ -77,61 +77,64 @@ pub(crate) struct EngineLog {
     recent_bytes: u64,
     /// Positions of the log at its opening, with the bytes of all entries up to
     /// them.
-    opened: Vec<(u64, u64)>,
+    sizes_at_open: Vec<(u64, u64)>,
 }
 
 impl EngineLog {
     /// Opens or creates the log in `dir`. A damaged one is not changed.
     pub(crate) fn open(dir: &Path) -> Result<Self, LogError> {
         // After a crash, make everything readable durable before anything relies on it.
-        let closed = dir.join(CLOSED);
-        let closed_at = match std::fs::read_to_string(&closed) {
-            Ok(text) => Some(text.trim().parse().map_err(|error| damaged(CLOSED, &error))?),
+        let closed_file = dir.join(CLOSED_FILE);
+        let closed_after_batch = match std::fs::read_to_string(&closed_file) {
+            Ok(text) => {
+                Some(text.trim().parse().map_err(|error| log_damaged_error(CLOSED_FILE, &error))?)
+            }
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => None,
-            Err(error) => return Err(io("read", &error)),
+            Err(error) => return Err(log_io_error("read", &error)),
         };
-        if closed_at.is_none() {
-            files::settle(dir).map_err(|error| io("synced", &error))?;
+        if closed_after_batch.is_none() {
+            files::make_last_writes_durable(dir).map_err(|error| log_io_error("synced", &error))?;
         }
 
         // Recover the files, and the hard state from the last batch.
-        let files = Arc::new(LogFiles::new(closed_at));
-        let engine = Engine::open_with_file_system(config(dir), files).map_err(not_opened)?;
-        let mark = match engine.get(GROUP, MARK) {
-            Some(bytes) => {
-                Mark::decode(&bytes).map_err(|error| damaged("its last mark", &error))?
-            }
-            None => Mark::default(),
+        let files = Arc::new(LogFiles::new(closed_after_batch));
+        let engine = Engine::open_with_file_system(engine_config(dir), files)
+            .map_err(open_failure_to_log_error)?;
+        let marker = match engine.get(RAFT_GROUP_ID, MARKER_KEY) {
+            Some(bytes) => BatchMarker::decode(&bytes)
+                .map_err(|error| log_damaged_error("its last mark", &error))?,
+            None => BatchMarker::default(),
         };
-        if let Some(closed_at) = closed_at {
-            tail::check_closed(closed_at, mark.ordinal)
+        if let Some(closed_after_batch) = closed_after_batch {
+            tail::check_complete_after_close(closed_after_batch, marker.batch_number)
                 .map_err(|Damage(why)| LogError::Damaged(why))?;
         }
 
         // Find both ends of the log, and verify the entries between them.
-        let bootstrap = read_record(&engine, BOOTSTRAP, Kind::Bootstrap, Members::decode)?;
-        let truncated = read_record(&engine, TRUNCATED, Kind::Truncated, |reader| {
+        let bootstrap = read_record(&engine, BOOTSTRAP_KEY, Kind::Bootstrap, Members::decode)?;
+        let truncated = read_record(&engine, TRUNCATED_KEY, Kind::Truncated, |reader| {
             Ok(Position { index: reader.u64()?, term: reader.u64()? })
         })?;
-        let truncated =
-            truncated.unwrap_or(if bootstrap.is_some() { FIRST } else { Position::default() });
-        let last_index = engine.last_index(GROUP).unwrap_or(truncated.index).max(truncated.index);
+        let log_start = if bootstrap.is_some() { FIRST_POSITION } else { Position::default() };
+        let truncated = truncated.unwrap_or(log_start);
+        let last_index =
+            engine.last_index(RAFT_GROUP_ID).unwrap_or(truncated.index).max(truncated.index);
         let mut log = Self {
             engine,
             dir: dir.to_path_buf(),
             bootstrap,
-            hard_state: mark.hard_state,
-            ordinal: mark.ordinal,
+            hard_state: marker.hard_state,
+            last_batch_number: marker.batch_number,
             truncated,
             last_index,
             recent: VecDeque::new(),
             recent_bytes: 0,
-            opened: Vec::new(),
+            sizes_at_open: Vec::new(),
         };
         log.check_entries()?;
-        if closed_at.is_some() {
+        if closed_after_batch.is_some() {
             // From here on a crash may tear the tail again.
-            std::fs::remove_file(&closed).map_err(|error| io("opened", &error))?;
+            std::fs::remove_file(&closed_file).map_err(|error| log_io_error("opened", &error))?;
             sync_dir(dir)?;
         }
         Ok(log)
@@ -140,9 +143,11 @@ impl EngineLog {
     /// Bytes of the entries after `index` when the log was opened. Some earlier
     /// entries may be included.
     pub(crate) fn entry_bytes_after(&self, index: u64) -> u64 {
-        let all = self.opened.last().map_or(0, |place| place.1);
-        let before = self.opened.iter().rev().find(|place| place.0 <= index);
-        all - before.map_or(0, |place| place.1)
+        let total_bytes = self.sizes_at_open.last().map_or(0, |&(_, bytes)| bytes);
+        let earlier_page =
+            self.sizes_at_open.iter().rev().find(|&&(last_index, _)| last_index <= index);
+        let earlier_bytes = earlier_page.map_or(0, |&(_, bytes)| bytes);
+        total_bytes - earlier_bytes
     }
 
     /// Reads every entry once, which verifies its checksum. The engine has
@@ -151,17 +156,21 @@ impl EngineLog {
     fn check_entries(&mut self) -> Result<(), LogError> {
         let mut next = self.truncated.index + 1;
         if self.last_index < next {
-            return self.check_commit();
+            return self.check_commit_index();
         }
-        if self.engine.first_index(GROUP).is_none_or(|first| first > next) {
+        if self.engine.first_index(RAFT_GROUP_ID).is_none_or(|first| first > next) {
             return Err(LogError::Damaged(format!("entry {next} is missing")));
         }
         while next <= self.last_index {
             let high = (next + 1024).min(self.last_index + 1);
-            let page = self.read(next, high).map_err(|error| {
+            let page = self.read_entries_from_files(next, high).map_err(|error| {
                 let LogError::Damaged(_) = error else { return error };
-                let bad = (next..high).find(|index| self.read(*index, *index + 1).is_err());
-                damaged(&format!("entry {} is unreadable", bad.unwrap_or(next)), &error)
+                let unreadable_index = (next..high)
+                    .find(|index| self.read_entries_from_files(*index, *index + 1).is_err());
+                log_damaged_error(
+                    &format!("entry {} is unreadable", unreadable_index.unwrap_or(next)),
+                    &error,
+                )
             })?;
             if let Some((entry, index)) =
                 page.iter().zip(next..).find(|(entry, index)| entry.index != *index)
@@ -169,16 +178,16 @@ impl EngineLog {
                 let reason = format!("entry {index} has the index {}", entry.index);
                 return Err(LogError::Damaged(reason));
             }
-            let before = self.opened.last().map_or(0, |place| place.1);
-            let bytes: u64 = page.iter().map(entry_bytes).sum();
-            self.opened.push((high - 1, before + bytes));
+            let earlier_bytes = self.sizes_at_open.last().map_or(0, |&(_, bytes)| bytes);
+            let page_bytes: u64 = page.iter().map(entry_bytes).sum();
+            self.sizes_at_open.push((high - 1, earlier_bytes + page_bytes));
             next = high;
         }
-        self.check_commit()
+        self.check_commit_index()
     }
 
     /// Checks that the log holds all committed entries.
-    fn check_commit(&self) -> Result<(), LogError> {
+    fn check_commit_index(&self) -> Result<(), LogError> {
         let last = self.last_index;
         let commit = self.hard_state.commit;
         if commit <= last {
@@ -187,25 +196,25 @@ impl EngineLog {
         Err(LogError::Damaged(format!("it ends at entry {last}, but entry {commit} was committed")))
     }
 
-    fn read(&self, low: u64, high: u64) -> Result<Vec<Entry>, LogError> {
+    fn read_entries_from_files(&self, low: u64, high: u64) -> Result<Vec<Entry>, LogError> {
         let mut entries = Vec::with_capacity((high - low) as usize);
-        self.engine.fetch_entries_to::<RaftEntry>(GROUP, low, high, None, &mut entries).map_err(
-            |error| match error {
+        self.engine
+            .fetch_entries_to::<RaftEntry>(RAFT_GROUP_ID, low, high, None, &mut entries)
+            .map_err(|error| match error {
                 raft_engine::Error::Io(error) if error.raw_os_error().is_some() => {
-                    io("read", &error)
+                    log_io_error("read", &error)
                 }
                 error => LogError::Damaged(error.to_string()),
-            },
-        )?;
+            })?;
         Ok(entries)
     }
 
-    fn first_recent(&self) -> u64 {
+    fn first_cached_index(&self) -> u64 {
         self.last_index + 1 - self.recent.len() as u64
     }
 
     /// Adds appended entries to those in memory, in place of the ones that they replace.
-    fn remember(&mut self, entries: &[Entry]) {
+    fn cache_entries(&mut self, entries: &[Entry]) {
         let Some(first) = entries.first() else { return };
         while self.recent.back().is_some_and(|last| last.index >= first.index) {
             self.recent_bytes -= self.recent.pop_back().as_ref().map_or(0, entry_bytes);
@@ -227,44 +236,50 @@ impl EngineLog {
             put_u64(out, to.index);
             put_u64(out, to.term);
         });
-        let mark = Mark { hard_state: hard_state.clone(), ordinal: self.ordinal + 1 };
+        let marker = BatchMarker {
+            hard_state: hard_state.clone(),
+            batch_number: self.last_batch_number + 1,
+        };
         let mut batch = LogBatch::default();
-        batch.add_command(GROUP, Command::Compact { index: last + 1 });
-        put(&mut batch, TRUNCATED, record)?;
-        put(&mut batch, MARK, mark.encode())?;
-        self.write(&mut batch, "truncated")?;
-        self.ordinal = mark.ordinal;
-        self.hard_state = mark.hard_state;
+        batch.add_command(RAFT_GROUP_ID, Command::Compact { index: last + 1 });
+        put_record(&mut batch, TRUNCATED_KEY, record)?;
+        put_record(&mut batch, MARKER_KEY, marker.encode())?;
+        self.write_and_sync(&mut batch, "truncated")?;
+        self.last_batch_number = marker.batch_number;
+        self.hard_state = marker.hard_state;
         self.truncated = to;
-        self.engine.purge_expired_files().map_err(|error| io("purged", &error))?;
+        self.engine.purge_expired_files().map_err(|error| log_io_error("purged", &error))?;
         Ok(())
     }
 
-    fn write(&self, batch: &mut LogBatch, doing: &'static str) -> Result<(), LogError> {
-        self.engine.write(batch, true).map_err(|error| io(doing, &error))?;
+    fn write_and_sync(&self, batch: &mut LogBatch, doing: &'static str) -> Result<(), LogError> {
+        self.engine.write(batch, true).map_err(|error| log_io_error(doing, &error))?;
         Ok(())
     }
 }
 
 impl LogStore for EngineLog {
-    fn bootstrap(&self) -> Option<Members> {
+    fn initial_members(&self) -> Option<Members> {
         self.bootstrap.clone()
     }
 
     fn initialize(&mut self, members: &Members) -> Result<(), LogError> {
-        let hard_state =
-            HardState { term: FIRST.term, commit: FIRST.index, ..HardState::default() };
-        let mark = Mark { hard_state, ordinal: self.ordinal + 1 };
+        let hard_state = HardState {
+            term: FIRST_POSITION.term,
+            commit: FIRST_POSITION.index,
+            ..HardState::default()
+        };
+        let marker = BatchMarker { hard_state, batch_number: self.last_batch_number + 1 };
         let record = wire::frame(Kind::Bootstrap, |out| members.encode(out));
         let mut batch = LogBatch::default();
-        put(&mut batch, BOOTSTRAP, record)?;
-        put(&mut batch, MARK, mark.encode())?;
-        self.write(&mut batch, "begun")?;
+        put_record(&mut batch, BOOTSTRAP_KEY, record)?;
+        put_record(&mut batch, MARKER_KEY, marker.encode())?;
+        self.write_and_sync(&mut batch, "begun")?;
         self.bootstrap = Some(members.clone());
-        self.truncated = FIRST;
-        self.last_index = FIRST.index;
-        self.hard_state = mark.hard_state;
-        self.ordinal = mark.ordinal;
+        self.truncated = FIRST_POSITION;
+        self.last_index = FIRST_POSITION.index;
+        self.hard_state = marker.hard_state;
+        self.last_batch_number = marker.batch_number;
         Ok(())
     }
 
@@ -272,7 +287,7 @@ impl LogStore for EngineLog {
         self.hard_state.clone()
     }
 
-    fn truncated(&self) -> Position {
+    fn truncated_position(&self) -> Position {
         self.truncated
     }
 
@@ -281,23 +296,26 @@ impl LogStore for EngineLog {
     }
 
     fn append(&mut self, entries: &[Entry], hard_state: &HardState) -> Result<(), LogError> {
-        let mark = Mark { hard_state: hard_state.clone(), ordinal: self.ordinal + 1 };
+        let marker = BatchMarker {
+            hard_state: hard_state.clone(),
+            batch_number: self.last_batch_number + 1,
+        };
         let mut batch = LogBatch::with_capacity(2);
         if !entries.is_empty() {
             batch
-                .add_entries::<RaftEntry>(GROUP, entries)
-                .map_err(|error| io("written", &error))?;
+                .add_entries::<RaftEntry>(RAFT_GROUP_ID, entries)
+                .map_err(|error| log_io_error("written", &error))?;
         }
-        put(&mut batch, MARK, mark.encode())?;
-        self.write(&mut batch, "written")?;
-        self.remember(entries);
-        self.hard_state = mark.hard_state;
-        self.ordinal = mark.ordinal;
+        put_record(&mut batch, MARKER_KEY, marker.encode())?;
+        self.write_and_sync(&mut batch, "written")?;
+        self.cache_entries(entries);
+        self.hard_state = marker.hard_state;
+        self.last_batch_number = marker.batch_number;
         Ok(())
     }
 
     fn entries(&self, low: u64, high: u64, max_bytes: u64) -> Result<Vec<Entry>, LogError> {
-        let first_recent = self.first_recent();
+        let first_recent = self.first_cached_index();
         let mut entries = if low >= first_recent {
             let from = (low - first_recent) as usize;
             let to = (high - first_recent) as usize;
@@ -305,9 +323,9 @@ impl LogStore for EngineLog {
         } else {
             // Limited here, because the engine allocates memory for the
             // requested number.
-            self.read(low, high.min(low + 1024))?
+            self.read_entries_from_files(low, high.min(low + 1024))?
         };
-        limit(&mut entries, max_bytes);
+        truncate_to_bytes(&mut entries, max_bytes);
         Ok(entries)
     }
 
@@ -315,11 +333,14 @@ impl LogStore for EngineLog {
         if index == self.truncated.index {
             return Ok(self.truncated.term);
         }
-        match index.checked_sub(self.first_recent()) {
-            Some(place) if (place as usize) < self.recent.len() => {
-                Ok(self.recent[place as usize].term)
+        match index.checked_sub(self.first_cached_index()) {
+            Some(offset) if (offset as usize) < self.recent.len() => {
+                Ok(self.recent[offset as usize].term)
             }
-            _ => Ok(self.read(index, index + 1)?.first().map_or(0, |entry| entry.term)),
+            _ => Ok(self
+                .read_entries_from_files(index, index + 1)?
+                .first()
+                .map_or(0, |entry| entry.term)),
         }
     }
 
@@ -335,11 +356,11 @@ impl LogStore for EngineLog {
         self.truncate(to)?;
         self.engine.purge_manager().must_rewrite_rewrite_queue();
         // Start a new file with a mark, because the check of the tail needs one that stays.
-        let (_, last_old) = self.engine.file_span(LogQueue::Append);
+        let (_, last_old_file) = self.engine.file_span(LogQueue::Append);
         self.engine.purge_manager().must_purge_all_stale();
         self.append(&[], &self.hard_state.clone())?;
         // Move the live records out of the old files, and delete those.
-        self.engine.purge_manager().must_rewrite_append_queue(Some(last_old), None);
+        self.engine.purge_manager().must_rewrite_append_queue(Some(last_old_file), None);
         sync_dir(&self.dir)
     }
 
@@ -351,30 +372,30 @@ impl LogStore for EngineLog {
         Ok(())
     }
 
-    fn bytes(&self) -> u64 {
+    fn size_bytes(&self) -> u64 {
         self.engine.get_used_size() as u64
     }
 
     fn close(&mut self) -> Result<(), LogError> {
         // Every batch was synced when it was written.
-        let ordinal = self.ordinal.to_string();
-        write_durably(&self.dir.join(CLOSED), ordinal.as_bytes())
-            .map_err(|error| io("closed", &error))
+        let ordinal = self.last_batch_number.to_string();
+        write_durably(&self.dir.join(CLOSED_FILE), ordinal.as_bytes())
+            .map_err(|error| log_io_error("closed", &error))
     }
 }
 
 /// Record of each batch: its ordinal and Raft's hard state.
 #[derive(Default)]
-struct Mark {
+struct BatchMarker {
     hard_state: HardState,
-    ordinal: u64,
+    batch_number: u64,
 }
 
-impl Mark {
+impl BatchMarker {
     fn encode(&self) -> Vec<u8> {
         wire::frame(Kind::HardState, |out| {
             out.extend_from_slice(tail::MAGIC);
-            put_u64(out, self.ordinal);
+            put_u64(out, self.batch_number);
             put_u64(out, self.hard_state.term);
             put_u64(out, self.hard_state.vote);
             put_u64(out, self.hard_state.commit);
@@ -386,17 +407,17 @@ impl Mark {
         if reader.u64()?.to_le_bytes() != *tail::MAGIC {
             return Err(WireError::Invalid("not a mark"));
         }
-        let ordinal = reader.u64()?;
+        let batch_number = reader.u64()?;
         let term = reader.u64()?;
         let vote = reader.u64()?;
         let commit = reader.u64()?;
         let hard_state = HardState { term, vote, commit, ..HardState::default() };
-        reader.end()?;
-        Ok(Self { hard_state, ordinal })
+        reader.expect_end()?;
+        Ok(Self { hard_state, batch_number })
     }
 }
 
-fn config(dir: &Path) -> Config {
+fn engine_config(dir: &Path) -> Config {
     Config {
         dir: dir.to_string_lossy().into_owned(),
         // `LogFiles` refuses damage that this mode would tolerate.
@@ -410,8 +431,8 @@ fn config(dir: &Path) -> Config {
     }
 }
 
-fn put(batch: &mut LogBatch, key: &[u8], value: Vec<u8>) -> Result<(), LogError> {
-    batch.put(GROUP, key.to_vec(), value).map_err(|error| io("written", &error))
+fn put_record(batch: &mut LogBatch, key: &[u8], value: Vec<u8>) -> Result<(), LogError> {
+    batch.put(RAFT_GROUP_ID, key.to_vec(), value).map_err(|error| log_io_error("written", &error))
 }
 
 fn read_record<T>(
@@ -420,29 +441,29 @@ fn read_record<T>(
     kind: Kind,
     decode: impl FnOnce(&mut wire::Reader<'_>) -> Result<T, WireError>,
 ) -> Result<Option<T>, LogError> {
-    let Some(bytes) = engine.get(GROUP, key) else { return Ok(None) };
+    let Some(bytes) = engine.get(RAFT_GROUP_ID, key) else { return Ok(None) };
     wire::open_frame(kind, &bytes)
         .and_then(|mut reader| {
             let record = decode(&mut reader)?;
-            reader.end()?;
+            reader.expect_end()?;
             Ok(Some(record))
         })
-        .map_err(|error| damaged("a record", &error))
+        .map_err(|error| log_damaged_error("a record", &error))
 }
 
-fn not_opened(error: raft_engine::Error) -> LogError {
+fn open_failure_to_log_error(error: raft_engine::Error) -> LogError {
     let raft_engine::Error::Io(error) = error else { return LogError::Damaged(error.to_string()) };
     match error.get_ref().and_then(|error| error.downcast_ref()) {
         Some(Damage(reason)) => LogError::Damaged(reason.clone()),
-        None => io("opened", &error),
+        None => log_io_error("opened", &error),
     }
 }
 
-fn io(doing: &'static str, error: &dyn std::fmt::Display) -> LogError {
+fn log_io_error(doing: &'static str, error: &dyn std::fmt::Display) -> LogError {
     LogError::Io { doing, reason: error.to_string() }
 }
 
-fn damaged(what: &str, error: &dyn std::fmt::Display) -> LogError {
+fn log_damaged_error(what: &str, error: &dyn std::fmt::Display) -> LogError {
     LogError::Damaged(format!("{what}: {error}"))
 }
 
@@ -461,5 +482,7 @@ pub(crate) fn write_durably(path: &Path, content: &[u8]) -> std::io::Result<()> 
 }
 
 fn sync_dir(dir: &Path) -> Result<(), LogError> {
-    std::fs::File::open(dir).and_then(|dir| dir.sync_all()).map_err(|error| io("synced", &error))
+    std::fs::File::open(dir)
+        .and_then(|dir| dir.sync_all())
+        .map_err(|error| log_io_error("synced", &error))
 }

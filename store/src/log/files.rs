@@ -22,17 +22,17 @@ use super::tail::{self, Damage};
 type Descriptor = <DefaultFileSystem as FileSystem>::Handle;
 
 /// Extensions of the engine's two queues. File names sort by age.
-const APPENDED: &str = "raftlog";
-const REWRITTEN: &str = "rewrite";
+const APPEND_EXTENSION: &str = "raftlog";
+const REWRITE_EXTENSION: &str = "rewrite";
 
 /// Rewrites what the newest files may have only in the page cache, so that everything readable is
 /// durable. A plain sync is not enough: after a failed sync Linux treats the lost pages as written.
-pub(super) fn settle(dir: &Path) -> io::Result<()> {
-    for suffix in [APPENDED, REWRITTEN] {
-        let Some(newest) = files(dir, suffix)?.pop() else { continue };
+pub(super) fn make_last_writes_durable(dir: &Path) -> io::Result<()> {
+    for suffix in [APPEND_EXTENSION, REWRITE_EXTENSION] {
+        let Some(newest) = files_with_extension(dir, suffix)?.pop() else { continue };
         let content = std::fs::read(&newest)?;
         let written = match suffix {
-            APPENDED => rewrite_end(&newest, &content),
+            APPEND_EXTENSION => rewrite_last_batch(&newest, &content),
             // The engine syncs several of these batches together. There are few of them.
             _ => write_durably(&newest, &content),
         };
@@ -49,7 +49,7 @@ pub(super) fn settle(dir: &Path) -> io::Result<()> {
 }
 
 /// Writes the last batch again, in place. Zeros after it are reserved space.
-fn rewrite_end(path: &Path, content: &[u8]) -> io::Result<()> {
+fn rewrite_last_batch(path: &Path, content: &[u8]) -> io::Result<()> {
     let start = tail::durable_length(content);
     let end = content.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
     let file = std::fs::File::options().write(true).open(path)?;
@@ -59,7 +59,7 @@ fn rewrite_end(path: &Path, content: &[u8]) -> io::Result<()> {
 }
 
 /// The files of a queue, oldest first.
-fn files(dir: &Path, suffix: &str) -> io::Result<Vec<PathBuf>> {
+fn files_with_extension(dir: &Path, suffix: &str) -> io::Result<Vec<PathBuf>> {
     let mut paths = Vec::new();
     match std::fs::read_dir(dir) {
         Ok(files) => {
@@ -80,18 +80,18 @@ fn files(dir: &Path, suffix: &str) -> io::Result<Vec<PathBuf>> {
 /// File system of the engine.
 pub(super) struct LogFiles {
     /// Last batch, if the log was closed cleanly.
-    closed_at: Option<u64>,
+    closed_after_batch: Option<u64>,
 }
 
 impl LogFiles {
-    pub(super) fn new(closed_at: Option<u64>) -> Self {
-        Self { closed_at }
+    pub(super) fn new(closed_after_batch: Option<u64>) -> Self {
+        Self { closed_after_batch }
     }
 
-    fn file(&self, path: &Path, is_newest: bool, descriptor: Descriptor) -> LogFile {
+    fn wrap_descriptor(&self, path: &Path, is_newest: bool, descriptor: Descriptor) -> LogFile {
         let path = path.to_path_buf();
-        let closed_at = self.closed_at;
-        LogFile { descriptor: Arc::new(descriptor), path, is_newest, closed_at }
+        let closed_after_batch = self.closed_after_batch;
+        LogFile { descriptor: Arc::new(descriptor), path, is_newest, closed_after_batch }
     }
 }
 
@@ -101,14 +101,14 @@ impl FileSystem for LogFiles {
     type Writer = <DefaultFileSystem as FileSystem>::Writer;
 
     fn create<P: AsRef<Path>>(&self, path: P) -> io::Result<LogFile> {
-        Ok(self.file(path.as_ref(), true, DefaultFileSystem.create(path.as_ref())?))
+        Ok(self.wrap_descriptor(path.as_ref(), true, DefaultFileSystem.create(path.as_ref())?))
     }
 
     fn open<P: AsRef<Path>>(&self, path: P, permission: Permission) -> io::Result<LogFile> {
         // The engine opens only its newest file for writing.
         let is_newest = permission == Permission::ReadWrite;
         let descriptor = DefaultFileSystem.open(path.as_ref(), permission)?;
-        Ok(self.file(path.as_ref(), is_newest, descriptor))
+        Ok(self.wrap_descriptor(path.as_ref(), is_newest, descriptor))
     }
 
     fn delete<P: AsRef<Path>>(&self, path: P) -> io::Result<()> {
@@ -133,29 +133,36 @@ pub(super) struct LogFile {
     descriptor: Arc<Descriptor>,
     path: PathBuf,
     is_newest: bool,
-    closed_at: Option<u64>,
+    closed_after_batch: Option<u64>,
 }
 
 impl LogFile {
     /// Checks that only a torn batch follows `offset`.
-    fn check_cut(&self, offset: usize) -> io::Result<()> {
+    fn check_truncation(&self, offset: usize) -> io::Result<()> {
         if !self.is_newest {
             let name = self.path.display();
             return Err(io::Error::other(Damage(format!("{name} is damaged before its end"))));
         }
         // Rewritten entries stay in the appended files until they are durable.
-        if self.path.extension().is_none_or(|extension| extension != APPENDED) {
+        if self.path.extension().is_none_or(|extension| extension != APPEND_EXTENSION) {
             return Ok(());
         }
         let content = std::fs::read(&self.path)?;
-        let (kept, cut) = content.split_at(offset.min(content.len()));
-        let mut last_kept = tail::newest_mark(kept);
-        let mut older = files(self.path.parent().unwrap_or(Path::new(".")), APPENDED)?;
-        older.retain(|path| *path < self.path);
-        while let (None, Some(path)) = (last_kept, older.pop()) {
-            last_kept = tail::newest_mark(&std::fs::read(path)?);
+        let (kept, removed) = content.split_at(offset.min(content.len()));
+
+        // Find the last batch that would remain. It may be in an older file.
+        let mut last_kept = tail::highest_batch_number(kept);
+        let dir = self.path.parent().unwrap_or(Path::new("."));
+        let mut older_files = files_with_extension(dir, APPEND_EXTENSION)?;
+        older_files.retain(|path| *path < self.path);
+        while last_kept.is_none()
+            && let Some(path) = older_files.pop()
+        {
+            last_kept = tail::highest_batch_number(&std::fs::read(path)?);
         }
-        tail::check_cut(last_kept.unwrap_or(0), tail::newest_mark(cut), self.closed_at)
+
+        let newest_removed = tail::highest_batch_number(removed);
+        tail::check_truncation(last_kept.unwrap_or(0), newest_removed, self.closed_after_batch)
             .map_err(io::Error::other)
     }
 }
@@ -163,7 +170,7 @@ impl LogFile {
 impl Handle for LogFile {
     /// Only recovery truncates files.
     fn truncate(&self, offset: usize) -> io::Result<()> {
-        self.check_cut(offset)?;
+        self.check_truncation(offset)?;
         self.descriptor.truncate(offset)
     }
 

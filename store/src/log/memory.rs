@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 
 use raft::eraftpb::{Entry, HardState};
 
-use super::{LogError, LogStore, Position, entry_bytes, limit};
+use super::{LogError, LogStore, Position, entry_bytes, truncate_to_bytes};
 use crate::members::Members;
 
 /// Entries in a queue.
@@ -18,18 +18,18 @@ pub(crate) struct MemoryLog {
 }
 
 impl MemoryLog {
-    fn place(&self, index: u64) -> usize {
+    fn queue_offset(&self, index: u64) -> usize {
         (index - self.truncated.index - 1) as usize
     }
 }
 
 impl LogStore for MemoryLog {
-    fn bootstrap(&self) -> Option<Members> {
+    fn initial_members(&self) -> Option<Members> {
         self.bootstrap.clone()
     }
 
     fn initialize(&mut self, members: &Members) -> Result<(), LogError> {
-        let first = super::FIRST;
+        let first = super::FIRST_POSITION;
         self.bootstrap = Some(members.clone());
         self.truncated = first;
         self.hard_state.term = first.term;
@@ -41,7 +41,7 @@ impl LogStore for MemoryLog {
         self.hard_state.clone()
     }
 
-    fn truncated(&self) -> Position {
+    fn truncated_position(&self) -> Position {
         self.truncated
     }
 
@@ -51,9 +51,9 @@ impl LogStore for MemoryLog {
 
     fn append(&mut self, entries: &[Entry], hard_state: &HardState) -> Result<(), LogError> {
         if let Some(first) = entries.first() {
-            let keep = self.place(first.index).min(self.entries.len());
-            self.bytes -= self.entries.range(keep..).map(entry_bytes).sum::<u64>();
-            self.entries.truncate(keep);
+            let kept_count = self.queue_offset(first.index).min(self.entries.len());
+            self.bytes -= self.entries.range(kept_count..).map(entry_bytes).sum::<u64>();
+            self.entries.truncate(kept_count);
             self.entries.extend(entries.iter().cloned());
             self.bytes += entries.iter().map(entry_bytes).sum::<u64>();
         }
@@ -63,8 +63,8 @@ impl LogStore for MemoryLog {
 
     fn entries(&self, low: u64, high: u64, max_bytes: u64) -> Result<Vec<Entry>, LogError> {
         let mut entries: Vec<_> =
-            self.entries.range(self.place(low)..self.place(high)).cloned().collect();
-        limit(&mut entries, max_bytes);
+            self.entries.range(self.queue_offset(low)..self.queue_offset(high)).cloned().collect();
+        truncate_to_bytes(&mut entries, max_bytes);
         Ok(entries)
     }
 
@@ -72,13 +72,13 @@ impl LogStore for MemoryLog {
         if index == self.truncated.index {
             return Ok(self.truncated.term);
         }
-        Ok(self.entries[self.place(index)].term)
+        Ok(self.entries[self.queue_offset(index)].term)
     }
 
     fn truncate(&mut self, to: Position) -> Result<(), LogError> {
         if to.index > self.truncated.index {
-            let drop = (self.place(to.index) + 1).min(self.entries.len());
-            self.entries.drain(..drop);
+            let dropped_count = (self.queue_offset(to.index) + 1).min(self.entries.len());
+            self.entries.drain(..dropped_count);
             self.truncated = to;
             self.bytes = self.entries.iter().map(entry_bytes).sum();
         }
@@ -93,7 +93,7 @@ impl LogStore for MemoryLog {
         Ok(())
     }
 
-    fn bytes(&self) -> u64 {
+    fn size_bytes(&self) -> u64 {
         self.bytes
     }
 

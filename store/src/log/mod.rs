@@ -37,7 +37,7 @@ pub(crate) struct Position {
 /// Position at which every group begins. Not zero, so that a new member cannot
 /// mistake an empty log for a complete one and always receives a snapshot
 /// first.
-pub(crate) const FIRST: Position = Position { index: 1, term: 1 };
+pub(crate) const FIRST_POSITION: Position = Position { index: 1, term: 1 };
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum LogError {
@@ -53,7 +53,7 @@ pub(crate) enum LogError {
 /// index.
 pub(crate) trait LogStore: Send + 'static {
     /// Initial members of the group; `None` if the log was never initialized.
-    fn bootstrap(&self) -> Option<Members>;
+    fn initial_members(&self) -> Option<Members>;
 
     /// Initializes a new log with these members, after [`FIRST`]. Durable on return.
     fn initialize(&mut self, members: &Members) -> Result<(), LogError>;
@@ -62,7 +62,7 @@ pub(crate) trait LogStore: Send + 'static {
     fn hard_state(&self) -> HardState;
 
     /// Position before the first entry that is kept.
-    fn truncated(&self) -> Position;
+    fn truncated_position(&self) -> Position;
 
     /// Index of the last entry, or of [`LogStore::truncated`] if there is none.
     fn last_index(&self) -> u64;
@@ -92,7 +92,7 @@ pub(crate) trait LogStore: Send + 'static {
     fn reset(&mut self, to: Position, hard_state: &HardState) -> Result<(), LogError>;
 
     /// Size of the log on disk.
-    fn bytes(&self) -> u64;
+    fn size_bytes(&self) -> u64;
 
     /// Records a clean close, so that the next open can require a complete end
     /// of the log.
@@ -100,16 +100,16 @@ pub(crate) trait LogStore: Send + 'static {
 }
 
 /// Cuts a list of entries after `max_bytes`, keeping at least one.
-fn limit(entries: &mut Vec<Entry>, max_bytes: u64) {
+fn truncate_to_bytes(entries: &mut Vec<Entry>, max_bytes: u64) {
     let mut bytes = 0u64;
-    let keep = entries
+    let fitting_count = entries
         .iter()
         .take_while(|entry| {
             bytes = bytes.saturating_add(entry_bytes(entry));
             bytes <= max_bytes
         })
         .count();
-    entries.truncate(keep.max(1));
+    entries.truncate(fitting_count.max(1));
 }
 
 /// Approximate size of an entry, for limits.
@@ -131,8 +131,8 @@ mod tests {
         HardState { term, vote: 1, commit, ..HardState::default() }
     }
 
-    fn check(kind: &str, log: &dyn LogStore, expected: &[(u64, u64)]) {
-        let low = log.truncated().index + 1;
+    fn assert_log_entries(kind: &str, log: &dyn LogStore, expected: &[(u64, u64)]) {
+        let low = log.truncated_position().index + 1;
         assert_eq!(log.last_index(), expected.last().map_or(low - 1, |last| last.0), "{kind}");
         let Some((high, _)) = expected.last() else { return };
         let entries = log.entries(low, high + 1, u64::MAX).unwrap();
@@ -142,75 +142,83 @@ mod tests {
             assert_eq!(log.term(*index).unwrap(), *term, "{kind}: {index}");
         }
     }
-    /// Tests one implementation; `again` closes and reopens the log on disk.
-    fn exercise<L: LogStore>(kind: &str, mut log: L, again: impl Fn(L) -> L) {
-        assert_eq!(log.bootstrap(), None, "{kind}: new");
-        let members = Members::single(3);
+    /// Tests one implementation; `reopen` closes and reopens the log on disk.
+    fn test_log_implementation<L: LogStore>(kind: &str, mut log: L, reopen: impl Fn(L) -> L) {
+        assert_eq!(log.initial_members(), None, "{kind}: new");
+        let members = Members::with_single_voter(3);
         log.initialize(&members).unwrap();
-        check(kind, &log, &[]);
-        log = again(log);
-        assert_eq!(log.bootstrap(), Some(members), "{kind}");
-        assert_eq!((log.truncated(), log.hard_state().commit), (FIRST, FIRST.index), "{kind}");
+        assert_log_entries(kind, &log, &[]);
+        log = reopen(log);
+        assert_eq!(log.initial_members(), Some(members), "{kind}");
+        assert_eq!(
+            (log.truncated_position(), log.hard_state().commit),
+            (FIRST_POSITION, FIRST_POSITION.index),
+            "{kind}"
+        );
 
         log.append(&[entry(2, 2, 10), entry(3, 2, 0), entry(4, 2, 10)], &hard_state(2, 1)).unwrap();
-        check(kind, &log, &[(2, 2), (3, 2), (4, 2)]);
+        assert_log_entries(kind, &log, &[(2, 2), (3, 2), (4, 2)]);
         // A vote without entries.
         log.append(&[], &hard_state(3, 2)).unwrap();
-        log = again(log);
+        log = reopen(log);
         assert_eq!(log.hard_state(), hard_state(3, 2), "{kind}");
-        check(kind, &log, &[(2, 2), (3, 2), (4, 2)]);
+        assert_log_entries(kind, &log, &[(2, 2), (3, 2), (4, 2)]);
 
         // A new leader replaces uncommitted entries.
         log.append(&[entry(3, 3, 5), entry(4, 3, 5)], &hard_state(3, 2)).unwrap();
-        check(kind, &log, &[(2, 2), (3, 3), (4, 3)]);
+        assert_log_entries(kind, &log, &[(2, 2), (3, 3), (4, 3)]);
         log.append(&[entry(4, 4, 5)], &hard_state(4, 2)).unwrap();
-        log = again(log);
-        check(kind, &log, &[(2, 2), (3, 3), (4, 4)]);
+        log = reopen(log);
+        assert_log_entries(kind, &log, &[(2, 2), (3, 3), (4, 4)]);
         assert_eq!(log.entries(2, 5, 1).unwrap().len(), 1, "{kind}: at least one");
         assert_eq!(log.entries(2, 5, 90).unwrap().len(), 2, "{kind}: as many as fit");
 
         log.truncate(Position { index: 3, term: 3 }).unwrap();
-        check(kind, &log, &[(4, 4)]);
-        log = again(log);
-        check(kind, &log, &[(4, 4)]);
+        assert_log_entries(kind, &log, &[(4, 4)]);
+        log = reopen(log);
+        assert_log_entries(kind, &log, &[(4, 4)]);
         assert_eq!(log.term(3).unwrap(), 3, "{kind}: the term before the first entry is known");
         log.truncate(Position { index: 2, term: 2 }).unwrap();
-        assert_eq!(log.truncated().index, 3, "{kind}: never backwards");
+        assert_eq!(log.truncated_position().index, 3, "{kind}: never backwards");
         log.truncate(Position { index: 4, term: 4 }).unwrap();
-        check(kind, &log, &[]);
-        log = again(log);
-        check(kind, &log, &[]);
+        assert_log_entries(kind, &log, &[]);
+        log = reopen(log);
+        assert_log_entries(kind, &log, &[]);
         log.append(&[entry(5, 4, 3)], &hard_state(4, 4)).unwrap();
-        log = again(log);
-        check(kind, &log, &[(5, 4)]);
+        log = reopen(log);
+        assert_log_entries(kind, &log, &[(5, 4)]);
 
         // A received snapshot: after the end of the log, then inside it.
         log.reset(Position { index: 20, term: 5 }, &hard_state(6, 20)).unwrap();
-        check(kind, &log, &[]);
-        log = again(log);
-        assert_eq!((log.truncated().index, log.term(20).unwrap()), (20, 5), "{kind}");
+        assert_log_entries(kind, &log, &[]);
+        log = reopen(log);
+        assert_eq!((log.truncated_position().index, log.term(20).unwrap()), (20, 5), "{kind}");
         assert_eq!(log.hard_state(), hard_state(6, 20), "{kind}");
         log.append(&[entry(21, 6, 3), entry(22, 6, 3), entry(23, 6, 3)], &hard_state(6, 20))
             .unwrap();
         log.reset(Position { index: 21, term: 7 }, &hard_state(7, 21)).unwrap();
-        check(kind, &log, &[]);
+        assert_log_entries(kind, &log, &[]);
         log.append(&[entry(22, 7, 9)], &hard_state(7, 21)).unwrap();
-        check(kind, &log, &[(22, 7)]);
-        log = again(log);
-        check(kind, &log, &[(22, 7)]);
+        assert_log_entries(kind, &log, &[(22, 7)]);
+        log = reopen(log);
+        assert_log_entries(kind, &log, &[(22, 7)]);
     }
 
     #[test]
     fn both_logs_pass_the_same_tests() {
-        exercise("memory", memory::MemoryLog::default(), |log| log);
+        test_log_implementation("memory", memory::MemoryLog::default(), |log| log);
         let dir = tempfile::tempdir().unwrap();
-        exercise("closed", engine::EngineLog::open(dir.path()).unwrap(), |mut log| {
-            log.close().unwrap();
-            drop(log);
-            engine::EngineLog::open(dir.path()).unwrap()
-        });
+        test_log_implementation(
+            "closed",
+            engine::EngineLog::open(dir.path()).unwrap(),
+            |mut log| {
+                log.close().unwrap();
+                drop(log);
+                engine::EngineLog::open(dir.path()).unwrap()
+            },
+        );
         let dir = tempfile::tempdir().unwrap();
-        exercise("dropped", engine::EngineLog::open(dir.path()).unwrap(), |log| {
+        test_log_implementation("dropped", engine::EngineLog::open(dir.path()).unwrap(), |log| {
             drop(log);
             engine::EngineLog::open(dir.path()).unwrap()
         });
@@ -226,7 +234,7 @@ mod tests {
     fn damage_before_later_entries_is_not_a_torn_write() {
         let dir = tempfile::tempdir().unwrap();
         let mut log = engine::EngineLog::open(dir.path()).unwrap();
-        log.initialize(&Members::single(1)).unwrap();
+        log.initialize(&Members::with_single_voter(1)).unwrap();
         // A follower's commit index lags behind what it has acknowledged.
         for index in 2..10u64 {
             log.append(&[entry(index, 2, 500)], &hard_state(2, 1)).unwrap();
@@ -234,8 +242,8 @@ mod tests {
         drop(log);
         let file = newest_file(dir.path());
         let mut content = std::fs::read(&file).unwrap();
-        let inside = content.windows(100).position(|bytes| bytes == [5; 100]).unwrap();
-        content[inside] ^= 1;
+        let offset_in_entry_5 = content.windows(100).position(|bytes| bytes == [5; 100]).unwrap();
+        content[offset_in_entry_5] ^= 1;
         std::fs::write(&file, &content).unwrap();
         for start in 1..=3 {
             let error = engine::EngineLog::open(dir.path()).map(drop).unwrap_err().to_string();
@@ -248,12 +256,12 @@ mod tests {
     fn the_end_of_the_newest_file_is_rewritten_after_an_unclean_end() {
         let dir = tempfile::tempdir().unwrap();
         let mut log = engine::EngineLog::open(dir.path()).unwrap();
-        log.initialize(&Members::single(1)).unwrap();
+        log.initialize(&Members::with_single_voter(1)).unwrap();
         log.append(&[entry(2, 2, 10)], &hard_state(2, 1)).unwrap();
         let is_written_by_a_start = || {
             let file = std::fs::File::open(newest_file(dir.path())).unwrap();
             file.set_modified(std::time::UNIX_EPOCH).unwrap();
-            files::settle(dir.path()).unwrap();
+            files::make_last_writes_durable(dir.path()).unwrap();
             file.metadata().unwrap().modified().unwrap() != std::time::UNIX_EPOCH
         };
         log.append(&[entry(3, 2, 100_000)], &hard_state(2, 1)).unwrap();
@@ -264,24 +272,28 @@ mod tests {
         assert!(is_written_by_a_start(), "in place");
         assert_eq!(std::fs::read(newest_file(dir.path())).unwrap(), content);
         assert!(tail::durable_length(&content) > 100_000, "earlier batches are left alone");
-        check("killed", &engine::EngineLog::open(dir.path()).unwrap(), &[(2, 2), (3, 2), (4, 2)]);
+        assert_log_entries(
+            "killed",
+            &engine::EngineLog::open(dir.path()).unwrap(),
+            &[(2, 2), (3, 2), (4, 2)],
+        );
     }
 
     #[test]
     fn an_opened_log_knows_the_size_of_its_entries() {
         let dir = tempfile::tempdir().unwrap();
         let mut log = engine::EngineLog::open(dir.path()).unwrap();
-        log.initialize(&Members::single(1)).unwrap();
+        log.initialize(&Members::with_single_voter(1)).unwrap();
         assert_eq!(log.entry_bytes_after(0), 0, "nothing was there when it was opened");
         // Counted in pages of 1024 entries.
         let entries: Vec<_> = (2..=3000).map(|index| entry(index, 2, 10)).collect();
         log.append(&entries, &hard_state(2, 3000)).unwrap();
         drop(log);
         let log = engine::EngineLog::open(dir.path()).unwrap();
-        let one = entry_bytes(&entries[0]);
-        assert_eq!(log.entry_bytes_after(0), 2999 * one);
-        assert_eq!(log.entry_bytes_after(1025), (3000 - 1025) * one);
-        assert_eq!(log.entry_bytes_after(1026), (3000 - 1025) * one, "a few too many");
+        let bytes_per_entry = entry_bytes(&entries[0]);
+        assert_eq!(log.entry_bytes_after(0), 2999 * bytes_per_entry);
+        assert_eq!(log.entry_bytes_after(1025), (3000 - 1025) * bytes_per_entry);
+        assert_eq!(log.entry_bytes_after(1026), (3000 - 1025) * bytes_per_entry, "a few too many");
         assert_eq!(log.entry_bytes_after(3000), 0);
     }
 
@@ -289,14 +301,14 @@ mod tests {
     fn truncation_frees_disk_space() {
         let dir = tempfile::tempdir().unwrap();
         let mut log = engine::EngineLog::open(dir.path()).unwrap();
-        log.initialize(&Members::single(1)).unwrap();
+        log.initialize(&Members::with_single_voter(1)).unwrap();
         let mut largest = 0;
         for index in 2..400u64 {
             log.append(&[entry(index, 2, 300_000)], &hard_state(2, index - 1)).unwrap();
             if index % 20 == 0 {
                 log.truncate(Position { index: index - 5, term: 2 }).unwrap();
             }
-            largest = largest.max(log.bytes());
+            largest = largest.max(log.size_bytes());
         }
         assert!(largest < 40 << 20, "{largest} bytes");
     }

@@ -17,7 +17,7 @@ use crate::wire::{self, Kind};
 pub(super) const MAGIC: &[u8; 8] = b"skiffmrk";
 
 /// Length of a framed mark: version, kind, magic, four numbers, checksum.
-const MARK_LEN: usize = 2 + 8 + 4 * 8 + 4;
+const MARKER_LEN: usize = 2 + 8 + 4 * 8 + 4;
 
 /// Damage that a cut would hide.
 #[derive(Debug, thiserror::Error)]
@@ -25,17 +25,17 @@ const MARK_LEN: usize = 2 + 8 + 4 * 8 + 4;
 pub(super) struct Damage(pub(super) String);
 
 /// Checks whether the newest file may be cut after batch `last_kept`.
-/// `newest_cut` is the newest batch whose mark would be lost, `closed_at` the
+/// `newest_removed` is the newest batch whose mark would be lost, `closed_after_batch` the
 /// last one before a clean close.
-pub(super) fn check_cut(
+pub(super) fn check_truncation(
     last_kept: u64,
-    newest_cut: Option<u64>,
-    closed_at: Option<u64>,
+    newest_removed: Option<u64>,
+    closed_after_batch: Option<u64>,
 ) -> Result<(), Damage> {
-    if let Some(closed_at) = closed_at {
-        check_closed(closed_at, last_kept)?;
+    if let Some(closed_after_batch) = closed_after_batch {
+        check_complete_after_close(closed_after_batch, last_kept)?;
     }
-    match newest_cut {
+    match newest_removed {
         Some(newest) if newest != last_kept + 1 => Err(Damage(format!(
             "batch {} is unreadable, although batch {newest} was written after it",
             last_kept + 1
@@ -45,36 +45,39 @@ pub(super) fn check_cut(
 }
 
 /// Checks that a log is complete which was closed cleanly after batch
-/// `closed_at`.
-pub(super) fn check_closed(closed_at: u64, last: u64) -> Result<(), Damage> {
-    if closed_at == last {
+/// `closed_after_batch`.
+pub(super) fn check_complete_after_close(
+    closed_after_batch: u64,
+    last_readable: u64,
+) -> Result<(), Damage> {
+    if closed_after_batch == last_readable {
         return Ok(());
     }
     Err(Damage(format!(
-        "it was closed after batch {closed_at}, but batch {last} is the last readable one"
+        "it was closed after batch {closed_after_batch}, but batch {last_readable} is the last readable one"
     )))
 }
 
 /// Highest ordinal of all complete marks in `bytes`.
-pub(super) fn newest_mark(bytes: &[u8]) -> Option<u64> {
-    marks(bytes).map(|(_, ordinal)| ordinal).max()
+pub(super) fn highest_batch_number(bytes: &[u8]) -> Option<u64> {
+    markers_from_end(bytes).map(|(_, batch_number)| batch_number).max()
 }
 
 /// An offset before which a file is durable: that of its second mark from the end.
 pub(super) fn durable_length(bytes: &[u8]) -> usize {
-    marks(bytes).nth(1).map_or(0, |(offset, _)| offset)
+    markers_from_end(bytes).nth(1).map_or(0, |(offset, _)| offset)
 }
 
 /// Offsets and ordinals of the complete marks in `bytes`, from the end.
-fn marks(bytes: &[u8]) -> impl Iterator<Item = (usize, u64)> {
-    let mark = |at: usize| {
+fn markers_from_end(bytes: &[u8]) -> impl Iterator<Item = (usize, u64)> {
+    let read_marker = |offset: usize| {
         // The frame begins two bytes (version and kind) before the magic.
-        let frame = bytes.get(at.checked_sub(2)?..)?.get(..MARK_LEN)?;
+        let frame = bytes.get(offset.checked_sub(2)?..)?.get(..MARKER_LEN)?;
         let mut reader = wire::open_frame(Kind::HardState, frame).ok()?;
         reader.u64().ok()?;
-        Some((at, reader.u64().ok()?))
+        Some((offset, reader.u64().ok()?))
     };
-    memchr::memmem::rfind_iter(bytes, MAGIC).filter_map(mark)
+    memchr::memmem::rfind_iter(bytes, MAGIC).filter_map(read_marker)
 }
 
 #[cfg(test)]
@@ -93,8 +96,12 @@ mod tests {
             ("closed cleanly, last batch lost", 7, None, Some(8), false),
             ("closed cleanly, last batch damaged", 7, Some(8), Some(8), false),
         ];
-        for (name, last_kept, newest_cut, closed_at, whole) in cases {
-            assert_eq!(check_cut(last_kept, newest_cut, closed_at).is_ok(), whole, "{name}");
+        for (name, last_kept, newest_removed, closed_after_batch, is_allowed) in cases {
+            assert_eq!(
+                check_truncation(last_kept, newest_removed, closed_after_batch).is_ok(),
+                is_allowed,
+                "{name}"
+            );
         }
     }
 }

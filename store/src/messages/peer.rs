@@ -63,7 +63,7 @@ impl PeerMessage {
         frame(Kind::Peer, |out| match self {
             Self::Raft(message) => {
                 out.push(1);
-                put_message(out, message);
+                put_raft_message(out, message);
             }
             Self::Forward(forward) => {
                 out.push(2);
@@ -86,12 +86,12 @@ impl PeerMessage {
             Self::Pull { position, after } => {
                 out.push(4);
                 put_position(out, *position);
-                put_optional(out, after.as_deref());
+                put_optional_text(out, after.as_deref());
             }
             Self::Chunk { position, after, records, last } => {
                 out.push(5);
                 put_position(out, *position);
-                put_optional(out, after.as_deref());
+                put_optional_text(out, after.as_deref());
                 out.push(u8::from(records.is_some()));
                 let records = records.as_deref().unwrap_or_default();
                 put_u32(out, records.len() as u32);
@@ -110,15 +110,15 @@ impl PeerMessage {
     pub(crate) fn decode(bytes: &[u8]) -> Result<Self, WireError> {
         let mut reader = open_frame(Kind::Peer, bytes)?;
         let message = match reader.u8()? {
-            1 => Self::Raft(Box::new(message(&mut reader)?)),
+            1 => Self::Raft(Box::new(read_raft_message(&mut reader)?)),
             2 => {
                 let term = reader.u64()?;
                 let run = reader.u64()?;
                 let number = reader.u64()?;
                 let seq = reader.u64()?;
                 let payload = match reader.u8()? {
-                    1 => Payload::Batch(data(&mut reader)?),
-                    2 => Payload::Change(data(&mut reader)?),
+                    1 => Payload::Batch(read_owned_bytes(&mut reader)?),
+                    2 => Payload::Change(read_owned_bytes(&mut reader)?),
                     _ => return Err(WireError::Invalid("unknown proposal")),
                 };
                 Self::Forward(Forward { term, run, number, seq, payload })
@@ -127,29 +127,32 @@ impl PeerMessage {
                 seq: reader.u64()?,
                 refusal: Refusal { why: reader.text()?, is_transient: reader.flag()? },
             },
-            4 => Self::Pull { position: position(&mut reader)?, after: optional(&mut reader)? },
+            4 => Self::Pull {
+                position: read_position(&mut reader)?,
+                after: read_optional_text(&mut reader)?,
+            },
             5 => {
-                let position = position(&mut reader)?;
-                let after = optional(&mut reader)?;
-                let there = reader.flag()?;
+                let position = read_position(&mut reader)?;
+                let after = read_optional_text(&mut reader)?;
+                let has_records = reader.flag()?;
                 let records = (0..reader.count()?)
-                    .map(|_| data(&mut reader))
+                    .map(|_| read_owned_bytes(&mut reader))
                     .collect::<Result<Vec<_>, _>>()?;
-                let records = there.then_some(records);
+                let records = has_records.then_some(records);
                 Self::Chunk { position, after, records, last: reader.flag()? }
             }
             6 => Self::MembershipQuery,
-            7 => Self::Removed { position: position(&mut reader)? },
+            7 => Self::Removed { position: read_position(&mut reader)? },
             _ => return Err(WireError::Invalid("unknown message")),
         };
-        reader.end()?;
+        reader.expect_end()?;
         Ok(message)
     }
 }
 
 /// Raft messages that are sent to other members, with their numbers on the
 /// wire. All others are local to a process.
-const KINDS: [(u8, MessageType); 12] = [
+const PEER_MESSAGE_TYPES: [(u8, MessageType); 12] = [
     (1, MessageType::MsgAppend),
     (2, MessageType::MsgAppendResponse),
     (3, MessageType::MsgRequestVote),
@@ -166,12 +169,12 @@ const KINDS: [(u8, MessageType); 12] = [
 
 /// Whether messages of this kind are sent to other members.
 pub(crate) fn is_sent_to_peers(kind: MessageType) -> bool {
-    KINDS.iter().any(|(_, other)| *other == kind)
+    PEER_MESSAGE_TYPES.iter().any(|(_, other)| *other == kind)
 }
 
-fn put_message(out: &mut Vec<u8>, message: &Message) {
+fn put_raft_message(out: &mut Vec<u8>, message: &Message) {
     // A kind without a number is written as zero, which every reader refuses.
-    let kind = KINDS.iter().find(|(_, kind)| *kind == message.get_msg_type());
+    let kind = PEER_MESSAGE_TYPES.iter().find(|(_, kind)| *kind == message.get_msg_type());
     out.push(kind.map_or(0, |(tag, _)| *tag));
     for number in [
         message.to,
@@ -191,7 +194,7 @@ fn put_message(out: &mut Vec<u8>, message: &Message) {
     put_bytes(out, &message.context);
     put_u32(out, message.entries.len() as u32);
     for entry in message.entries.iter() {
-        put_entry(out, entry);
+        put_log_entry(out, entry);
     }
     let snapshot = message.get_snapshot();
     out.push(u8::from(!snapshot.is_empty()));
@@ -204,9 +207,9 @@ fn put_message(out: &mut Vec<u8>, message: &Message) {
     }
 }
 
-fn message(reader: &mut Reader<'_>) -> Result<Message, WireError> {
+fn read_raft_message(reader: &mut Reader<'_>) -> Result<Message, WireError> {
     let tag = reader.u8()?;
-    let (_, kind) = KINDS
+    let (_, kind) = PEER_MESSAGE_TYPES
         .iter()
         .find(|(number, _)| *number == tag)
         .ok_or(WireError::Invalid("unknown kind of Raft message"))?;
@@ -227,8 +230,9 @@ fn message(reader: &mut Reader<'_>) -> Result<Message, WireError> {
     }
     message.reject = reader.flag()?;
     message.priority = reader.u64()?.cast_signed();
-    message.context = data(reader)?;
-    let entries = (0..reader.count()?).map(|_| entry(reader)).collect::<Result<Vec<_>, _>>()?;
+    message.context = read_owned_bytes(reader)?;
+    let entries =
+        (0..reader.count()?).map(|_| read_log_entry(reader)).collect::<Result<Vec<_>, _>>()?;
     message.set_entries(entries.into());
     if reader.flag()? {
         let mut snapshot = Snapshot::default();
@@ -236,13 +240,13 @@ fn message(reader: &mut Reader<'_>) -> Result<Message, WireError> {
         metadata.index = reader.u64()?;
         metadata.term = reader.u64()?;
         metadata.set_conf_state(ConfState::from(&Members::decode(reader)?));
-        snapshot.data = data(reader)?;
+        snapshot.data = read_owned_bytes(reader)?;
         message.set_snapshot(snapshot);
     }
     Ok(message)
 }
 
-fn put_entry(out: &mut Vec<u8>, entry: &Entry) {
+fn put_log_entry(out: &mut Vec<u8>, entry: &Entry) {
     out.push(match entry.get_entry_type() {
         EntryType::EntryNormal => 0,
         EntryType::EntryConfChange => 1,
@@ -254,7 +258,7 @@ fn put_entry(out: &mut Vec<u8>, entry: &Entry) {
     put_bytes(out, &entry.context);
 }
 
-fn entry(reader: &mut Reader<'_>) -> Result<Entry, WireError> {
+fn read_log_entry(reader: &mut Reader<'_>) -> Result<Entry, WireError> {
     let mut entry = Entry::default();
     entry.set_entry_type(match reader.u8()? {
         0 => EntryType::EntryNormal,
@@ -264,12 +268,12 @@ fn entry(reader: &mut Reader<'_>) -> Result<Entry, WireError> {
     });
     entry.term = reader.u64()?;
     entry.index = reader.u64()?;
-    entry.data = data(reader)?;
-    entry.context = data(reader)?;
+    entry.data = read_owned_bytes(reader)?;
+    entry.context = read_owned_bytes(reader)?;
     Ok(entry)
 }
 
-fn data(reader: &mut Reader<'_>) -> Result<Bytes, WireError> {
+fn read_owned_bytes(reader: &mut Reader<'_>) -> Result<Bytes, WireError> {
     Ok(Bytes::copy_from_slice(reader.bytes()?))
 }
 
@@ -278,19 +282,19 @@ fn put_position(out: &mut Vec<u8>, position: Position) {
     put_u64(out, position.term);
 }
 
-fn position(reader: &mut Reader<'_>) -> Result<Position, WireError> {
+fn read_position(reader: &mut Reader<'_>) -> Result<Position, WireError> {
     Ok(Position { index: reader.u64()?, term: reader.u64()? })
 }
 
-fn put_optional(out: &mut Vec<u8>, text: Option<&str>) {
+fn put_optional_text(out: &mut Vec<u8>, text: Option<&str>) {
     out.push(u8::from(text.is_some()));
     put_bytes(out, text.unwrap_or_default().as_bytes());
 }
 
-fn optional(reader: &mut Reader<'_>) -> Result<Option<String>, WireError> {
-    let there = reader.flag()?;
+fn read_optional_text(reader: &mut Reader<'_>) -> Result<Option<String>, WireError> {
+    let is_present = reader.flag()?;
     let text = reader.text()?;
-    Ok(there.then_some(text))
+    Ok(is_present.then_some(text))
 }
 
 #[cfg(test)]
@@ -299,9 +303,14 @@ mod tests {
 
     use super::*;
 
-    fn raft(tag: usize, numbers: [u64; 6], entries: &[(u64, Vec<u8>)], reject: bool) -> Message {
+    fn raft_message(
+        tag: usize,
+        numbers: [u64; 6],
+        entries: &[(u64, Vec<u8>)],
+        reject: bool,
+    ) -> Message {
         let mut message = Message::default();
-        let (_, kind) = KINDS[tag % KINDS.len()];
+        let (_, kind) = PEER_MESSAGE_TYPES[tag % PEER_MESSAGE_TYPES.len()];
         message.set_msg_type(kind);
         [message.to, message.from, message.term, message.log_term, message.index, message.commit] =
             numbers;
@@ -322,23 +331,24 @@ mod tests {
         message.set_entries(entries.into());
         if kind == MessageType::MsgSnapshot {
             let metadata = message.mut_snapshot().mut_metadata();
-            (metadata.index, metadata.term) = (9, 2);
-            metadata.set_conf_state(ConfState::from(&Members::single(4)));
+            metadata.index = 9;
+            metadata.term = 2;
+            metadata.set_conf_state(ConfState::from(&Members::with_single_voter(4)));
             message.mut_snapshot().data = Bytes::from_static(b"summary");
         }
         message
     }
 
-    fn messages() -> impl Strategy<Value = PeerMessage> {
+    fn arbitrary_messages() -> impl Strategy<Value = PeerMessage> {
         let bytes = || prop::collection::vec(any::<u8>(), 0..20);
         let after = || prop::option::of("[a-z/]{0,9}");
         let position =
             || (any::<u64>(), any::<u64>()).prop_map(|(index, term)| Position { index, term });
         let entries = prop::collection::vec((any::<u64>(), bytes()), 0..4);
         prop_oneof![
-            (0..KINDS.len(), any::<[u64; 6]>(), entries, any::<bool>()).prop_map(
+            (0..PEER_MESSAGE_TYPES.len(), any::<[u64; 6]>(), entries, any::<bool>()).prop_map(
                 |(tag, numbers, entries, reject)| {
-                    PeerMessage::Raft(Box::new(raft(tag, numbers, &entries, reject)))
+                    PeerMessage::Raft(Box::new(raft_message(tag, numbers, &entries, reject)))
                 }
             ),
             (any::<[u64; 4]>(), bytes(), any::<bool>()).prop_map(
@@ -371,12 +381,12 @@ mod tests {
 
     proptest! {
         #[test]
-        fn messages_survive_encoding(message in messages()) {
+        fn messages_survive_encoding(message in arbitrary_messages()) {
             prop_assert_eq!(PeerMessage::decode(&message.encode()), Ok(message));
         }
 
         #[test]
-        fn damaged_messages_are_refused(message in messages(), at: prop::sample::Index, bit in 0..8u8, cut: prop::sample::Index) {
+        fn damaged_messages_are_refused(message in arbitrary_messages(), at: prop::sample::Index, bit in 0..8u8, cut: prop::sample::Index) {
             let bytes = message.encode();
             let mut flipped = bytes.clone();
             flipped[at.index(bytes.len())] ^= 1 << bit;

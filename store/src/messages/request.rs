@@ -8,7 +8,7 @@ use crate::types::{Committed, StoreError};
 use crate::view::Snapshot;
 
 /// Capacity of the request queue. When it is full, clients and peers wait.
-pub(crate) const QUEUE: usize = 4096;
+pub(crate) const QUEUE_CAPACITY: usize = 4096;
 
 /// Channel for the answer to a request.
 pub(crate) type Reply<T> = oneshot::Sender<Result<T, StoreError>>;

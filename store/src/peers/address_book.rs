@@ -9,7 +9,7 @@ use std::collections::HashMap;
 use super::stream::{Greeting, PeerError};
 use crate::members::{Contact, Members};
 #[cfg(test)]
-use crate::sim::planted::{Bug, is_planted};
+use crate::sim::planted::{PlantedBug, is_planted};
 
 /// Addresses that one member knows.
 #[derive(Default)]
@@ -29,7 +29,7 @@ impl AddressBook {
     }
 
     /// Sets the id of the member that uses the book.
-    pub(crate) fn begin(&mut self, member: u64) {
+    pub(crate) fn set_member_id(&mut self, member: u64) {
         self.member = member;
     }
 
@@ -43,7 +43,7 @@ impl AddressBook {
 
     /// Checks the greeting of a peer and notes its address. The error says why the
     /// peer is refused.
-    pub(crate) fn greeted(&mut self, greeting: &Greeting) -> Result<(), PeerError> {
+    pub(crate) fn accept_greeting(&mut self, greeting: &Greeting) -> Result<(), PeerError> {
         let Greeting { group, from, to, contact } = greeting;
         if *to != self.member || from == to {
             return Err(PeerError::Greeting(format!(
@@ -58,12 +58,12 @@ impl AddressBook {
         }
         let is_other_group = *group != self.group;
         #[cfg(test)]
-        let is_other_group = is_other_group && !is_planted(Bug::AcceptOtherGroups);
+        let is_other_group = is_other_group && !is_planted(PlantedBug::AcceptOtherGroups);
         if is_other_group {
             return Err(PeerError::Greeting(format!("member {from} belongs to another group")));
         }
         #[cfg(test)]
-        if is_planted(Bug::IgnoreAnnouncedAddresses) {
+        if is_planted(PlantedBug::IgnoreAnnouncedAddresses) {
             return Ok(());
         }
         if !contact.address.is_empty() {
@@ -73,7 +73,7 @@ impl AddressBook {
     }
 
     /// Takes over the addresses that the group has recorded.
-    pub(crate) fn follow(&mut self, members: &Members) {
+    pub(crate) fn update_members(&mut self, members: &Members) {
         if members.ids().is_empty() {
             // Not a member yet: only peers that have connected are known.
             return;
@@ -93,11 +93,16 @@ mod tests {
         Contact { address: address.into(), ..Contact::default() }
     }
 
-    fn book() -> AddressBook {
+    fn book_of_member_1() -> AddressBook {
         let mut book = AddressBook::default();
-        book.begin(1);
+        book.set_member_id(1);
         let contacts = [(1, contact("a:1")), (2, contact("b:1"))].into();
-        book.follow(&Members { voters: vec![1, 2], group: 7, contacts, ..Members::default() });
+        book.update_members(&Members {
+            voters: vec![1, 2],
+            group: 7,
+            contacts,
+            ..Members::default()
+        });
         book
     }
 
@@ -115,28 +120,29 @@ mod tests {
             ("another group", greeting(8, 2, 1), Err("member 2 belongs to another group")),
         ];
         for (name, greeting, expected) in cases {
-            let found = book().greeted(&greeting).map_err(|error| error.to_string());
-            assert_eq!(found, expected.map_err(String::from), "{name}");
+            let result =
+                book_of_member_1().accept_greeting(&greeting).map_err(|error| error.to_string());
+            assert_eq!(result, expected.map_err(String::from), "{name}");
         }
     }
 
     #[test]
     fn announced_addresses_take_precedence() {
-        let mut book = book();
+        let mut book = book_of_member_1();
         assert_eq!(book.address(2), Some("b:1"));
         let greeting = Greeting { group: 7, from: 2, to: 1, contact: contact("c:1") };
-        assert_eq!(book.greeted(&greeting).map_err(|error| error.to_string()), Ok(()));
+        assert_eq!(book.accept_greeting(&greeting).map_err(|error| error.to_string()), Ok(()));
         assert_eq!(book.address(2), Some("c:1"));
-        book.follow(&Members { group: 7, ..Members::single(1) });
+        book.update_members(&Members { group: 7, ..Members::with_single_voter(1) });
         assert_eq!(book.address(2), None, "a removed member is forgotten");
     }
 
     #[test]
     fn new_members_accept_the_first_group() {
         let mut book = AddressBook::default();
-        book.begin(4);
+        book.set_member_id(4);
         let greeting = |group| Greeting { group, from: 2, to: 4, contact: contact("b:1") };
-        assert_eq!(book.greeted(&greeting(7)).map_err(|error| error.to_string()), Ok(()));
-        assert!(book.greeted(&greeting(8)).is_err());
+        assert_eq!(book.accept_greeting(&greeting(7)).map_err(|error| error.to_string()), Ok(()));
+        assert!(book.accept_greeting(&greeting(8)).is_err());
     }
 }

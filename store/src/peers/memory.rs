@@ -13,12 +13,12 @@ use crate::messages::request::Request;
 
 /// A network in memory. All clones share it.
 #[derive(Clone, Default)]
-pub struct MemoryNetwork(Arc<Mutex<State>>);
+pub struct MemoryNetwork(Arc<Mutex<NetworkState>>);
 
 #[derive(Default)]
-struct State {
+struct NetworkState {
     members: HashMap<u64, WeakSender<Request>>,
-    cut: HashSet<u64>,
+    disconnected: HashSet<u64>,
 }
 
 impl std::fmt::Debug for MemoryNetwork {
@@ -34,41 +34,41 @@ impl std::panic::RefUnwindSafe for MemoryNetwork {}
 impl MemoryNetwork {
     /// Cuts a member off from all others.
     pub fn cut(&self, id: u64) {
-        self.0.lock().cut.insert(id);
+        self.0.lock().disconnected.insert(id);
     }
 
     /// Reconnects all members.
     pub fn heal(&self) {
-        self.0.lock().cut.clear();
+        self.0.lock().disconnected.clear();
     }
 
     /// Transport of member `id`.
-    pub(crate) fn end(&self, id: u64) -> Arc<dyn Transport> {
-        Arc::new(End { id, network: self.clone() })
+    pub(crate) fn transport_for(&self, id: u64) -> Arc<dyn Transport> {
+        Arc::new(MemoryTransport { id, network: self.clone() })
     }
 }
 
-struct End {
+struct MemoryTransport {
     id: u64,
     network: MemoryNetwork,
 }
 
-impl Transport for End {
-    fn begin(&self, member: u64, requests: WeakSender<Request>) {
+impl Transport for MemoryTransport {
+    fn start(&self, member: u64, requests: WeakSender<Request>) {
         debug_assert_eq!(member, self.id);
         self.network.0.lock().members.insert(self.id, requests);
     }
 
     fn send(&self, to: u64, message: PeerMessage) {
         let state = self.network.0.lock();
-        let open = |id: u64| !state.cut.contains(&id);
-        let ends = |id: u64| state.members.get(&id).and_then(WeakSender::upgrade);
+        let is_connected = |id: u64| !state.disconnected.contains(&id);
+        let request_queue_of = |id: u64| state.members.get(&id).and_then(WeakSender::upgrade);
         // Encoded and decoded, as on a real network.
         let message = match PeerMessage::decode(&message.encode()) {
-            Ok(message) if open(self.id) && open(to) => message,
+            Ok(message) if is_connected(self.id) && is_connected(to) => message,
             Ok(_) => {
-                if let Some(own) = ends(self.id) {
-                    let _ = own.try_send(Request::Unreachable { id: to });
+                if let Some(sender_queue) = request_queue_of(self.id) {
+                    let _ = sender_queue.try_send(Request::Unreachable { id: to });
                 }
                 return;
             }
@@ -77,11 +77,11 @@ impl Transport for End {
                 return;
             }
         };
-        if let Some(peer) = ends(to) {
+        if let Some(receiver_queue) = request_queue_of(to) {
             // A full queue loses the message, as a network would.
-            let _ = peer.try_send(Request::Step { from: self.id, message });
+            let _ = receiver_queue.try_send(Request::Step { from: self.id, message });
         }
     }
 
-    fn follow(&self, _: &Members) {}
+    fn update_members(&self, _: &Members) {}
 }

@@ -18,24 +18,24 @@ use crate::messages::request::Request;
 /// Carries messages to other members.
 pub(crate) trait Transport: Send + Sync {
     /// Starts the transport of `member`; messages from others go to `requests`.
-    fn begin(&self, member: u64, requests: WeakSender<Request>);
+    fn start(&self, member: u64, requests: WeakSender<Request>);
 
     /// Sends a message, or loses it. Never blocks.
     fn send(&self, to: u64, message: PeerMessage);
 
     /// Updates the members and their addresses.
-    fn follow(&self, members: &Members);
+    fn update_members(&self, members: &Members);
 }
 
 /// Transport of a group of one, without peers.
-pub(crate) struct Alone;
+pub(crate) struct NoPeersTransport;
 
-impl Transport for Alone {
-    fn begin(&self, _: u64, _: WeakSender<Request>) {}
+impl Transport for NoPeersTransport {
+    fn start(&self, _: u64, _: WeakSender<Request>) {}
 
     fn send(&self, to: u64, _: PeerMessage) {
         tracing::debug!(to, "no transport to another member");
     }
 
-    fn follow(&self, _: &Members) {}
+    fn update_members(&self, _: &Members) {}
 }

@@ -29,21 +29,21 @@ use crate::messages::request::Request;
 use crate::wire::{self, Kind, WireError, put_u64};
 
 /// Capacity of a stream's queue. Further messages are lost.
-const QUEUE: usize = 1024;
+const QUEUE_CAPACITY: usize = 1024;
 
 /// Maximum size of a message: a full batch, or a chunk with one large record.
-const MAX_MESSAGE: u32 = 64 << 20;
+const MAX_MESSAGE_BYTES: u32 = 64 << 20;
 
 /// Election time-outs for a connection, and for the handshake and greeting on it.
-const CONNECT_TIMEOUTS: u32 = 1;
-const GREETING_TIMEOUTS: u32 = 5;
+const CONNECT_TIMEOUT_FACTOR: u32 = 1;
+const GREETING_TIMEOUT_FACTOR: u32 = 5;
 
 /// Election time-outs for unacknowledged bytes. Without a limit TCP would keep a stream
 /// through a partition, and continue only long after its end.
-const UNACKNOWLEDGED_TIMEOUTS: u32 = 2;
+const UNACKNOWLEDGED_TIMEOUT_FACTOR: u32 = 2;
 
 /// Pause before the next attempt to reach a peer.
-const PAUSE: Duration = Duration::from_millis(200);
+const RECONNECT_DELAY: Duration = Duration::from_millis(200);
 
 /// Addresses and TLS settings of a member and its peers.
 #[derive(Clone)]
@@ -95,7 +95,9 @@ pub(crate) struct Greeting {
 
 /// Reads the greeting on a stream from a peer, and returns the address at which that peer listens.
 pub async fn greeting_address(mut stream: impl AsyncRead + Unpin) -> Option<String> {
-    Some(Greeting::decode(&read_frame(&mut stream).await.ok()?).ok()?.contact.address)
+    let frame = read_frame(&mut stream).await.ok()?;
+    let greeting = Greeting::decode(&frame).ok()?;
+    Some(greeting.contact.address)
 }
 
 impl Greeting {
@@ -112,7 +114,7 @@ impl Greeting {
         let from = reader.u64()?;
         let to = reader.u64()?;
         let contact = Contact::decode(&mut reader)?;
-        reader.end()?;
+        reader.expect_end()?;
         Ok(Self { group, from, to, contact })
     }
 }
@@ -121,31 +123,31 @@ impl Greeting {
 pub(crate) struct Streams {
     config: PeerConfig,
     /// The configured election time-out.
-    timeout: Duration,
+    election_timeout: Duration,
     runtime: Handle,
-    state: Mutex<State>,
+    state: Mutex<StreamsState>,
 }
 
 #[derive(Default)]
-struct State {
+struct StreamsState {
     requests: Option<mpsc::WeakSender<Request>>,
     addresses: AddressBook,
-    links: HashMap<u64, Link>,
+    links: HashMap<u64, OutgoingLink>,
     /// Closes the incoming stream of a member when a newer one arrives.
     incoming: HashMap<u64, oneshot::Sender<()>>,
 }
 
 /// Queue of an outgoing stream. Dropping it ends the stream's task.
-struct Link {
+struct OutgoingLink {
     address: String,
     messages_tx: mpsc::Sender<PeerMessage>,
 }
 
 impl Streams {
-    pub(crate) fn new(config: PeerConfig, timeout: Duration) -> Self {
+    pub(crate) fn new(config: PeerConfig, election_timeout: Duration) -> Self {
         let addresses = AddressBook::new(config.moved.iter().cloned());
-        let state = Mutex::new(State { addresses, ..State::default() });
-        Self { config, timeout, runtime: Handle::current(), state }
+        let state = Mutex::new(StreamsState { addresses, ..StreamsState::default() });
+        Self { config, election_timeout, runtime: Handle::current(), state }
     }
 
     /// The address at which a peer is reached.
@@ -158,12 +160,14 @@ impl Streams {
         &self,
         mut stream: impl AsyncRead + AsyncWrite + Unpin,
     ) -> Result<(), PeerError> {
-        let first = timeout(self.timeout * GREETING_TIMEOUTS, read_frame(&mut stream));
-        let first = first.await.map_err(std::io::Error::from)??;
-        let greeting = Greeting::decode(&first).map_err(|e| PeerError::Message(e.to_string()))?;
+        let first_frame =
+            timeout(self.election_timeout * GREETING_TIMEOUT_FACTOR, read_frame(&mut stream));
+        let first_frame = first_frame.await.map_err(std::io::Error::from)??;
+        let greeting = Greeting::decode(&first_frame)
+            .map_err(|error| PeerError::Message(error.to_string()))?;
         let from = greeting.from;
         // This changes the driver's address book on the caller's task.
-        let (requests, replaced) = skiff_panics::fatal(|| self.greeted(greeting))?;
+        let (requests, replaced) = skiff_panics::fatal(|| self.register_incoming_stream(greeting))?;
         let serve = async {
             loop {
                 let frame = read_frame(&mut stream).await?;
@@ -183,23 +187,23 @@ impl Streams {
     }
 
     /// Checks a greeting, and replaces an older stream of the same peer.
-    fn greeted(
+    fn register_incoming_stream(
         &self,
         greeting: Greeting,
     ) -> Result<(mpsc::WeakSender<Request>, oneshot::Receiver<()>), PeerError> {
         let mut state = self.state.lock();
-        state.addresses.greeted(&greeting)?;
+        state.addresses.accept_greeting(&greeting)?;
         let Some(requests) = state.requests.clone() else { return Err(PeerError::Replaced) };
-        let (replace, replaced) = oneshot::channel();
-        state.incoming.insert(greeting.from, replace);
+        let (replaced_tx, replaced) = oneshot::channel();
+        state.incoming.insert(greeting.from, replaced_tx);
         Ok((requests, replaced))
     }
 }
 
 impl Transport for Streams {
-    fn begin(&self, member: u64, requests: mpsc::WeakSender<Request>) {
+    fn start(&self, member: u64, requests: mpsc::WeakSender<Request>) {
         let mut state = self.state.lock();
-        state.addresses.begin(member);
+        state.addresses.set_member_id(member);
         state.requests = Some(requests);
     }
 
@@ -210,18 +214,18 @@ impl Transport for Streams {
             return;
         };
         if state.links.get(&to).is_none_or(|link| link.address != address) {
-            let (messages_tx, messages_rx) = mpsc::channel(QUEUE);
+            let (messages_tx, messages_rx) = mpsc::channel(QUEUE_CAPACITY);
             let Some(requests) = state.requests.clone() else { return };
-            let outgoing = Outgoing {
+            let outgoing = OutgoingStream {
                 greeting: state.addresses.greeting(to, self.config.contact.clone()).encode(),
                 to,
                 address: address.clone(),
                 tls: self.config.tls.clone(),
-                timeout: self.timeout,
+                election_timeout: self.election_timeout,
                 requests,
             };
             self.runtime.spawn(outgoing.run(messages_rx));
-            state.links.insert(to, Link { address, messages_tx });
+            state.links.insert(to, OutgoingLink { address, messages_tx });
         }
         if let Some(link) = state.links.get(&to) {
             // If the queue is full, the message is lost.
@@ -229,63 +233,65 @@ impl Transport for Streams {
         }
     }
 
-    fn follow(&self, members: &Members) {
+    fn update_members(&self, members: &Members) {
         if members.ids().is_empty() {
             return;
         }
         let mut state = self.state.lock();
-        state.addresses.follow(members);
-        let belongs = |id: &u64| members.contains(*id);
-        state.links.retain(|id, _| belongs(id));
-        state.incoming.retain(|id, _| belongs(id));
+        state.addresses.update_members(members);
+        let is_member = |id: &u64| members.contains(*id);
+        state.links.retain(|id, _| is_member(id));
+        state.incoming.retain(|id, _| is_member(id));
     }
 }
 
 /// The task of one outgoing stream.
-struct Outgoing {
+struct OutgoingStream {
     greeting: Vec<u8>,
     to: u64,
     address: String,
     tls: Arc<rustls::ClientConfig>,
-    timeout: Duration,
+    election_timeout: Duration,
     requests: mpsc::WeakSender<Request>,
 }
 
-impl Outgoing {
+impl OutgoingStream {
     /// Sends messages until the queue is closed.
     async fn run(self, mut messages_rx: mpsc::Receiver<PeerMessage>) {
         let mut reachable = true;
         while let Some(first) = messages_rx.recv().await {
             let error = match self.connect().await {
                 Ok(stream) => {
-                    if !std::mem::replace(&mut reachable, true) {
+                    let was_reachable = std::mem::replace(&mut reachable, true);
+                    if !was_reachable {
                         tracing::info!(member = self.to, address = self.address, "reached again");
                     }
-                    match self.talk(stream, first, &mut messages_rx).await {
+                    match self.send_messages(stream, first, &mut messages_rx).await {
                         Ok(()) => return,
                         Err(error) => error,
                     }
                 }
                 Err(error) => error.into(),
             };
-            if std::mem::replace(&mut reachable, false) {
+            let was_reachable = std::mem::replace(&mut reachable, false);
+            if was_reachable {
                 tracing::info!(member = self.to, address = self.address, %error, "not reached");
             }
             if let Some(requests) = self.requests.upgrade() {
                 // If the queue is full, the next failure reports it.
                 let _ = requests.try_send(Request::Unreachable { id: self.to });
             }
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(RECONNECT_DELAY).await;
             while messages_rx.try_recv().is_ok() {}
         }
     }
 
     async fn connect(&self) -> std::io::Result<TlsStream<TcpStream>> {
         let dial = TcpStream::connect(&self.address);
-        let tcp = timeout(self.timeout * CONNECT_TIMEOUTS, dial).await??;
+        let tcp = timeout(self.election_timeout * CONNECT_TIMEOUT_FACTOR, dial).await??;
         tcp.set_nodelay(true)?;
-        let unacknowledged = self.timeout * UNACKNOWLEDGED_TIMEOUTS;
-        socket2::SockRef::from(&tcp).set_tcp_user_timeout(Some(unacknowledged))?;
+        let unacknowledged_timeout = self.election_timeout * UNACKNOWLEDGED_TIMEOUT_FACTOR;
+        socket2::SockRef::from(&tcp).set_tcp_user_timeout(Some(unacknowledged_timeout))?;
         let greet = async {
             let host = self.address.rsplit_once(':').map_or(&*self.address, |(host, _)| host);
             let name = skiff_http::server_name(host).map_err(std::io::Error::other)?;
@@ -293,11 +299,11 @@ impl Outgoing {
             write_frame(&mut stream, &self.greeting).await?;
             Ok(stream)
         };
-        timeout(self.timeout * GREETING_TIMEOUTS, greet).await?
+        timeout(self.election_timeout * GREETING_TIMEOUT_FACTOR, greet).await?
     }
 
     /// Sends messages until the stream breaks, or the queue is closed (`Ok`).
-    async fn talk(
+    async fn send_messages(
         &self,
         stream: TlsStream<TcpStream>,
         first: PeerMessage,
@@ -342,7 +348,7 @@ async fn write_frame(stream: &mut (impl AsyncWrite + Unpin), frame: &[u8]) -> st
 
 async fn read_frame(stream: &mut (impl AsyncRead + Unpin)) -> Result<Vec<u8>, PeerError> {
     let len = stream.read_u32_le().await?;
-    if len > MAX_MESSAGE {
+    if len > MAX_MESSAGE_BYTES {
         return Err(PeerError::Message(format!("a message of {len} bytes")));
     }
     // Read through `take`, so that a wrong length costs no memory up front.

@@ -36,19 +36,19 @@ use raft::{
 use crate::log::{LogError, LogStore, Position};
 use crate::members::{Change, Members, Proposal, Refusal};
 use crate::types::{Leadership, StoreError};
-use storage::{RaftLog, logger};
+use storage::{RaftStorage, tracing_logger};
 
 /// Bytes of entries fetched from the log at once.
-const MAX_COMMITTED_PER_READY: u64 = 16 << 20;
+const MAX_COMMITTED_BYTES_PER_READY: u64 = 16 << 20;
 
 /// Bytes of proposals accepted before they are committed.
-const MAX_UNCOMMITTED: u64 = 64 << 20;
+const MAX_UNCOMMITTED_BYTES: u64 = 64 << 20;
 
 /// Bytes of entries in one message; an entry above it has a message of its own.
 const MAX_MESSAGE_BYTES: u64 = 1 << 20;
 
 /// Maximum number of messages with entries that a follower has not answered.
-const MAX_INFLIGHT: usize = 64;
+const MAX_INFLIGHT_MESSAGES: usize = 64;
 
 /// Ticks (of 100 ms) between a leader's heartbeats.
 pub(crate) const HEARTBEAT_TICKS: usize = 2;
@@ -60,15 +60,18 @@ const STEPS_PER_TIMEOUT: u64 = 10;
 /// its vote to another member.
 const ELECTION_STEPS: usize = 7;
 
-/// Steps without a leader after which a follower stands for election: minimum
-/// and exclusive maximum. The first of two followers does so after 0.9 s on
-/// average, so that half of all losses of a leader last less than a second. A
-/// disk or machine that stalls for half a second does not lose its leadership.
-const CAMPAIGN_STEPS: (usize, usize) = (8, 12);
+/// The minimum number of steps without a leader after which a follower starts an election. It is
+/// high enough that a leader keeps its role if its disk or machine stalls for half a second.
+const MIN_CAMPAIGN_STEPS: usize = 8;
+
+/// The exclusive maximum number of steps without a leader after which a follower starts an
+/// election. The first of two followers starts after 0.9 s on average, so in half of all cases
+/// a lost leader is replaced within a second.
+const MAX_CAMPAIGN_STEPS: usize = 12;
 
 /// Raft's state of one member.
 pub(crate) struct RaftNode<L: LogStore> {
-    raw: RawNode<RaftLog<L>>,
+    raw: RawNode<RaftStorage<L>>,
     /// Newest term in which this member led and applied an entry of its own.
     /// From then on it knows everything that was ever committed.
     applied_own_term: u64,
@@ -93,13 +96,15 @@ pub(crate) trait ReadyHandler<L> {
     /// Sends a message. Everything that it promises is durable.
     fn send(&mut self, message: Message);
 
-    /// Called before and after a write to the log.
-    fn syncing(&mut self) {}
-    fn synced(&mut self) {}
+    /// Called before new entries or votes are written to the log and synced.
+    fn before_log_sync(&mut self) {}
+
+    /// Called after the write to the log has been synced.
+    fn after_log_sync(&mut self) {}
 
     /// Replaces state and log by the received snapshot at `position`, durably:
     /// a crash in between leaves one or the other as a whole.
-    fn restore(
+    fn restore_snapshot(
         &mut self,
         log: &mut L,
         position: Position,
@@ -108,7 +113,7 @@ pub(crate) trait ReadyHandler<L> {
 }
 
 /// Result of a committed change of members.
-pub(crate) struct Changed {
+pub(crate) struct MembershipChangeOutcome {
     pub(crate) members: Members,
     /// `None` when Raft itself ended a joint configuration.
     pub(crate) proposal: Option<Proposal>,
@@ -118,7 +123,7 @@ pub(crate) struct Changed {
 /// The reason why a proposal was dropped.
 #[derive(Debug, thiserror::Error)]
 #[error("the proposal was dropped: {0}")]
-pub(crate) struct Dropped(String);
+pub(crate) struct ProposalDropped(String);
 
 impl<L: LogStore> RaftNode<L> {
     /// Creates the node of member `id` from its log and applied index (not
@@ -135,22 +140,22 @@ impl<L: LogStore> RaftNode<L> {
             applied,
             election_tick: ELECTION_STEPS,
             heartbeat_tick: HEARTBEAT_TICKS,
-            min_election_tick: CAMPAIGN_STEPS.0,
-            max_election_tick: CAMPAIGN_STEPS.1,
+            min_election_tick: MIN_CAMPAIGN_STEPS,
+            max_election_tick: MAX_CAMPAIGN_STEPS,
             // A leader that hears from no majority steps down.
             check_quorum: true,
             // A member that was cut off cannot depose a working leader with a higher term.
             pre_vote: true,
             max_size_per_msg: MAX_MESSAGE_BYTES,
-            max_inflight_msgs: MAX_INFLIGHT,
-            max_uncommitted_size: MAX_UNCOMMITTED,
-            max_committed_size_per_ready: MAX_COMMITTED_PER_READY,
+            max_inflight_msgs: MAX_INFLIGHT_MESSAGES,
+            max_uncommitted_size: MAX_UNCOMMITTED_BYTES,
+            max_committed_size_per_ready: MAX_COMMITTED_BYTES_PER_READY,
             // A majority confirms each read. Leases would depend on the members' clocks.
             read_only_option: ReadOnlyOption::Safe,
             ..Config::default()
         };
-        let log = RaftLog { log, members: members.clone(), applied };
-        let raw = RawNode::new(&config, log, &logger())
+        let storage = RaftStorage { log, members: members.clone(), applied };
+        let raw = RawNode::new(&config, storage, &tracing_logger())
             .map_err(|error| LogError::Damaged(format!("Raft refuses it: {error}")))?;
         let mut node = Self { raw, applied_own_term: 0, seed, partial_step: 0 };
         node.derandomize_timeout();
@@ -164,21 +169,23 @@ impl<L: LogStore> RaftNode<L> {
         result.map_err(|error| LogError::Damaged(format!("cannot campaign: {error}")))
     }
 
-    /// Notes that a tick has passed, while the election time-out is `timeout` ticks.
+    /// Notes that a tick has passed, while the election time-out is `election_timeout` ticks.
     ///
     /// Raft's time-outs are fixed, so a longer one slows its election clock down. Heartbeats keep
     /// their pace, because the followers' time-outs may still be short.
-    pub(crate) fn tick(&mut self, timeout: u64) {
+    pub(crate) fn tick(&mut self, election_timeout: u64) {
         self.partial_step += STEPS_PER_TIMEOUT;
-        if self.partial_step >= timeout {
+        if self.partial_step >= election_timeout {
             // A full step: both the heartbeat clock and the election clock advance.
-            self.partial_step %= timeout;
+            self.partial_step %= election_timeout;
             self.raw.tick();
         } else {
-            // Only the heartbeat clock advances.
-            let elapsed = std::mem::take(&mut self.raw.raft.election_elapsed);
+            // Advance only the heartbeat clock. The election clock is set to zero during the
+            // tick, so that it cannot expire, and is restored afterwards.
+            let election_elapsed = self.raw.raft.election_elapsed;
+            self.raw.raft.election_elapsed = 0;
             self.raw.tick();
-            self.raw.raft.election_elapsed = elapsed;
+            self.raw.raft.election_elapsed = election_elapsed;
         }
         self.derandomize_timeout();
     }
@@ -198,14 +205,21 @@ impl<L: LogStore> RaftNode<L> {
     /// A heartbeat commits only entries that its receiver has acknowledged in the same term.
     /// Raft relies on that: it panics if they are missing, and commits any others in their place.
     pub(crate) fn check_heartbeat(&self, message: &Message) -> Result<(), StoreError> {
+        let is_heartbeat = message.get_msg_type() == MessageType::MsgHeartbeat;
+        if !is_heartbeat || message.commit <= self.commit_index() {
+            return Ok(());
+        }
+
+        // The leader has received an acknowledgement for `message.commit` in `message.term`. So
+        // this member must already know that term, and its log must reach that index.
         let term = self.term();
-        let last = self.raw.raft.raft_log.last_index();
-        let commits = message.get_msg_type() == MessageType::MsgHeartbeat
-            && message.commit > self.committed();
-        if commits && (message.term, message.commit) > (term, last) {
+        let last_index = self.raw.raft.raft_log.last_index();
+        let has_lost_term = message.term > term;
+        let has_lost_entries = message.term == term && message.commit > last_index;
+        if has_lost_term || has_lost_entries {
             return Err(StoreError::Damaged(format!(
                 "the store is an earlier copy, or its disk has lost writes: it ends at entry \
-                 {last} in term {term}, but had acknowledged entry {} in term {}",
+                 {last_index} in term {term}, but had acknowledged entry {} in term {}",
                 message.commit, message.term
             )));
         }
@@ -217,16 +231,18 @@ impl<L: LogStore> RaftNode<L> {
     /// be repeated.
     fn derandomize_timeout(&mut self) {
         let raft = &mut self.raw.raft;
-        let mixed = [raft.id, raft.term]
-            .into_iter()
-            .fold(self.seed, |hash, part| (hash ^ part).wrapping_mul(0x9E37_79B9_7F4A_7C15));
-        let span = (CAMPAIGN_STEPS.1 - CAMPAIGN_STEPS.0) as u64;
-        let ticks = CAMPAIGN_STEPS.0 + ((mixed >> 32) % span) as usize;
-        raft.set_randomized_election_timeout(ticks);
+        let mut hash = self.seed;
+        for part in [raft.id, raft.term] {
+            hash = (hash ^ part).wrapping_mul(0x9E37_79B9_7F4A_7C15);
+        }
+
+        let range_size = (MAX_CAMPAIGN_STEPS - MIN_CAMPAIGN_STEPS) as u64;
+        let extra_steps = ((hash >> 32) % range_size) as usize;
+        raft.set_randomized_election_timeout(MIN_CAMPAIGN_STEPS + extra_steps);
     }
 
     /// Proposes an entry. Only a leader accepts it.
-    pub(crate) fn propose(&mut self, data: Bytes) -> Result<(), Dropped> {
+    pub(crate) fn propose(&mut self, data: Bytes) -> Result<(), ProposalDropped> {
         self.propose_entry(Entry { data, ..Entry::default() })
     }
 
@@ -235,28 +251,31 @@ impl<L: LogStore> RaftNode<L> {
         &mut self,
         proposal: &Proposal,
         change: &ConfChangeV2,
-    ) -> Result<(), Dropped> {
+    ) -> Result<(), ProposalDropped> {
         if self.raw.raft.has_pending_conf() {
-            return Err(Dropped("another change of members is under way".into()));
+            return Err(ProposalDropped("another change of members is under way".into()));
         }
-        let data = change.write_to_bytes().map_err(|error| Dropped(error.to_string()))?;
+
+        // The entry contains the change in Raft's format, and Skiff's proposal as its context.
+        let data = change.write_to_bytes().map_err(|error| ProposalDropped(error.to_string()))?;
         let mut entry =
             Entry { data: data.into(), context: proposal.encode().into(), ..Entry::default() };
         entry.set_entry_type(EntryType::EntryConfChangeV2);
         self.propose_entry(entry)
     }
 
-    fn propose_entry(&mut self, entry: Entry) -> Result<(), Dropped> {
+    fn propose_entry(&mut self, entry: Entry) -> Result<(), ProposalDropped> {
+        // On a follower, Raft would forward the proposal itself, and nobody would notice if that
+        // message were lost. So the core does the forwarding.
         if !self.is_raft_leader() {
-            // Raft would forward it by itself, and a lost one would go
-            // unnoticed.
-            return Err(Dropped("this member does not lead".into()));
+            return Err(ProposalDropped("this member is not the leader".into()));
         }
+
         let mut message = Message::default();
         message.set_msg_type(MessageType::MsgPropose);
         message.from = self.raw.raft.id;
         message.set_entries(vec![entry].into());
-        self.raw.raft.step(message).map_err(|error| Dropped(error.to_string()))
+        self.raw.raft.step(message).map_err(|error| ProposalDropped(error.to_string()))
     }
 
     /// Requests the index from which on a read is current. Raft drops the
@@ -279,111 +298,133 @@ impl<L: LogStore> RaftNode<L> {
         let mut output = ReadyOutput::default();
         let mut ready = self.raw.ready();
 
-        // 1. Replicate. A leader's messages promise nothing about its own disk.
-        self.save_committed_removal(ready.committed_entries())?;
-        ready.take_messages().into_iter().for_each(|message| handler.send(message));
+        // 1. Replicate. A leader can send new entries before it has saved them, because its
+        //    messages promise nothing about its own disk.
+        self.persist_committed_removal(ready.committed_entries())?;
+        for message in ready.take_messages() {
+            handler.send(message);
+        }
 
-        // 2. Persist the snapshot, the entries and the hard state (term and vote). A changed
-        //    commit index alone needs no sync.
+        // 2. Persist the snapshot, the entries and the hard state (the term and the vote). If
+        //    only the commit index has changed, no sync is needed.
         let hard_state = self.raw.raft.hard_state();
         if !ready.snapshot().is_empty() {
             let metadata = ready.snapshot().get_metadata();
             let position = Position { index: metadata.index, term: metadata.term };
             let store = self.raw.mut_store();
-            store.members = handler.restore(&mut store.log, position, &hard_state)?;
+            store.members = handler.restore_snapshot(&mut store.log, position, &hard_state)?;
             output.restored = Some(position);
         }
         if ready.must_sync() {
-            handler.syncing();
+            handler.before_log_sync();
             self.raw.mut_store().log.append(ready.entries(), &hard_state)?;
-            handler.synced();
+            handler.after_log_sync();
         }
 
-        // 3. Acknowledge. Votes and answers to appends promise durability, so they go out now.
-        ready.take_persisted_messages().into_iter().for_each(|message| handler.send(message));
+        // 3. Acknowledge. A vote or a response to an append promises that the data is on disk,
+        //    so these messages are sent only now.
+        for message in ready.take_persisted_messages() {
+            handler.send(message);
+        }
         output.reads = ready.take_read_states();
 
-        // 4. Commit. Entries that were already committed come first, then those that this write
-        //    has committed. The new commit index reaches the disk with the next write; after a
-        //    crash it is determined again.
+        // 4. Commit. Return the entries that were already committed, followed by the entries
+        //    that the write in step 2 has committed. The new commit index is saved with the next
+        //    write. If the member crashes before that, Raft determines the index again.
         output.committed = ready.take_committed_entries();
-        let mut light = self.raw.advance_append(ready);
-        self.save_committed_removal(light.committed_entries())?;
-        light.take_messages().into_iter().for_each(|message| handler.send(message));
-        output.committed.extend(light.take_committed_entries());
+        let mut light_ready = self.raw.advance_append(ready);
+        self.persist_committed_removal(light_ready.committed_entries())?;
+        for message in light_ready.take_messages() {
+            handler.send(message);
+        }
+        output.committed.extend(light_ready.take_committed_entries());
         Ok(output)
     }
 
     /// Saves the commit index if it has passed the removal of one of two voters. Raft hands out
     /// only committed entries that are in the log already.
-    fn save_committed_removal(&mut self, committed: &[Entry]) -> Result<(), LogError> {
-        let RaftLog { log, members, .. } = self.raw.mut_store();
-        let leaves_one = |entry: &&Entry| match Proposal::decode(&entry.context) {
-            Ok(Proposal { change: Change::Remove { id }, .. }) => {
-                members.voters.len() == 2 && members.voters.contains(&id)
-            }
-            _ => false,
-        };
-        match committed.iter().filter(|entry| !entry.context.is_empty()).find(leaves_one) {
-            Some(removal) if removal.index > log.hard_state().commit => {
-                log.append(&[], &HardState { commit: removal.index, ..log.hard_state() })
-            }
-            _ => Ok(()),
+    fn persist_committed_removal(&mut self, committed: &[Entry]) -> Result<(), LogError> {
+        let RaftStorage { log, members, .. } = self.raw.mut_store();
+        let removal = committed.iter().find(|entry| removes_one_of_two_voters(entry, members));
+        let Some(removal) = removal else { return Ok(()) };
+        if removal.index <= log.hard_state().commit {
+            return Ok(());
         }
+
+        // Raft returns only committed entries that are already in the log, so no entry has to be
+        // written together with the commit index.
+        let hard_state = HardState { commit: removal.index, ..log.hard_state() };
+        log.append(&[], &hard_state)
     }
 
     /// Notes that everything up to `index` has been applied.
     pub(crate) fn advance_apply(&mut self, index: u64) {
         self.raw.mut_store().applied = index;
         self.raw.advance_apply_to(index);
+
+        // A new leader may act for the cluster once it has applied an entry of its own term.
         let term = self.raw.raft.term;
         if self.is_raft_leader()
             && self.applied_own_term != term
-            && self.raw.store().log.term(index).is_ok_and(|applied| applied == term)
+            && self.raw.store().log.term(index).is_ok_and(|entry_term| entry_term == term)
         {
             self.applied_own_term = term;
         }
     }
 
     /// Applies a change of membership that came back as a committed entry.
-    pub(crate) fn change_members(&mut self, entry: &Entry) -> Result<Changed, LogError> {
+    pub(crate) fn apply_membership_change(
+        &mut self,
+        entry: &Entry,
+    ) -> Result<MembershipChangeOutcome, LogError> {
         let damaged = |error: &dyn std::fmt::Display| {
-            LogError::Damaged(format!("entry {}: membership change: {error}", entry.index))
+            let index = entry.index;
+            LogError::Damaged(format!(
+                "cannot apply the membership change in entry {index}: {error}"
+            ))
         };
         if entry.get_entry_type() != EntryType::EntryConfChangeV2 {
-            return Err(damaged(&"not of a kind that this program writes"));
+            return Err(damaged(&"Skiff does not write entries of this type"));
         }
+
+        // Decode the proposal. The entry with which Raft leaves a joint configuration has none.
         let members = self.raw.store().members.clone();
-        let (proposal, change) = if entry.context.is_empty() {
-            (None, ConfChangeV2::default())
+        let proposal = if entry.context.is_empty() {
+            None
         } else {
-            let proposal = Proposal::decode(&entry.context).map_err(|error| damaged(&error))?;
-            // The plan is made again from our own record: Raft's part of the
-            // entry may come from another machine. All members plan from the
-            // same state, so all of them refuse it or none.
-            match members.plan(proposal.change.clone()) {
-                Ok((_, change)) => (Some(proposal), change),
-                Err(refusal) => {
-                    let proposal = Some(proposal);
-                    return Ok(Changed { members, proposal, refused: Some(refusal) });
-                }
-            }
+            Some(Proposal::decode(&entry.context).map_err(|error| damaged(&error))?)
         };
-        let conf = self.raw.apply_conf_change(&change).map_err(|error| damaged(&error))?;
-        let members = members.follow(&conf, proposal.as_ref().map(|proposal| &proposal.change));
+
+        // Plan Raft's change again from the proposal, instead of parsing the entry's data, which
+        // may come from another machine. All members plan from the same state, so either all of
+        // them refuse the change, or none does.
+        let conf_change = match &proposal {
+            None => ConfChangeV2::default(),
+            Some(requested) => match members.plan_change(requested.change.clone()) {
+                Ok((_, conf_change)) => conf_change,
+                Err(refusal) => {
+                    let refused = Some(refusal);
+                    return Ok(MembershipChangeOutcome { members, proposal, refused });
+                }
+            },
+        };
+
+        // Change Raft's configuration, and update Skiff's list of members to match it.
+        let conf_state =
+            self.raw.apply_conf_change(&conf_change).map_err(|error| damaged(&error))?;
+        let change = proposal.as_ref().map(|proposal| &proposal.change);
+        let members = members.after_conf_change(&conf_state, change);
         self.raw.mut_store().members = members.clone();
         self.derandomize_timeout();
-        Ok(Changed { members, proposal, refused: None })
+        Ok(MembershipChangeOutcome { members, proposal, refused: None })
     }
 
     /// Term and leader, as far as this member knows.
     pub(crate) fn leadership(&self) -> Leadership {
         let raft = &self.raw.raft;
-        Leadership {
-            term: raft.term,
-            leader: Some(raft.leader_id).filter(|id| *id != INVALID_ID),
-            is_leader: self.is_raft_leader() && self.applied_own_term == raft.term,
-        }
+        let leader = if raft.leader_id == INVALID_ID { None } else { Some(raft.leader_id) };
+        let is_leader = self.is_raft_leader() && self.applied_own_term == raft.term;
+        Leadership { term: raft.term, leader, is_leader }
     }
 
     /// Whether this member is Raft's leader, even if nothing has been committed
@@ -398,54 +439,58 @@ impl<L: LogStore> RaftNode<L> {
     }
 
     /// Index up to which the log is known to be committed.
-    pub(crate) fn committed(&self) -> u64 {
+    pub(crate) fn commit_index(&self) -> u64 {
         self.raw.raft.raft_log.committed
     }
 
     /// Id and last matching index of each other member, on a leader.
-    pub(crate) fn matched(&self) -> Vec<(u64, u64)> {
+    pub(crate) fn follower_match_indexes(&self) -> Vec<(u64, u64)> {
         if !self.is_raft_leader() {
             return Vec::new();
         }
-        let own = self.raw.raft.id;
-        let mut followers: Vec<_> = (self.raw.raft.prs().iter())
-            .filter(|(id, _)| **id != own)
-            .map(|(id, progress)| (*id, progress.matched))
-            .collect();
+
+        let mut followers = Vec::new();
+        for (&id, progress) in self.raw.raft.prs().iter() {
+            if id != self.raw.raft.id {
+                followers.push((id, progress.matched));
+            }
+        }
         followers.sort_unstable();
         followers
     }
 
     /// Whether this leader waits for `id` to install a snapshot.
     pub(crate) fn is_sending_snapshot(&self, id: u64) -> bool {
-        self.is_raft_leader()
-            && (self.raw.raft.prs().get(id))
-                .is_some_and(|progress| progress.state == ProgressState::Snapshot)
+        if !self.is_raft_leader() {
+            return false;
+        }
+        let progress = self.raw.raft.prs().get(id);
+        progress.is_some_and(|progress| progress.state == ProgressState::Snapshot)
     }
 
     /// Reports that the snapshot for `id` did not arrive; Raft makes another.
-    pub(crate) fn snapshot_failed(&mut self, id: u64) {
+    pub(crate) fn report_snapshot_failure(&mut self, id: u64) {
         self.raw.report_snapshot(id, SnapshotStatus::Failure);
     }
 
     /// Reports that messages to `id` are being lost.
-    pub(crate) fn unreachable(&mut self, id: u64) {
+    pub(crate) fn report_unreachable(&mut self, id: u64) {
         self.raw.report_unreachable(id);
     }
 
     /// Transfers the leadership to `id`.
-    pub(crate) fn transfer_to(&mut self, id: u64) {
+    pub(crate) fn transfer_leadership_to(&mut self, id: u64) {
         self.raw.transfer_leader(id);
         self.derandomize_timeout();
     }
 
     /// Forgets log entries that a durable snapshot covers.
-    pub(crate) fn truncate(&mut self, to: Position) -> Result<(), LogError> {
+    pub(crate) fn truncate_log(&mut self, to: Position) -> Result<(), LogError> {
         self.raw.mut_store().log.truncate(to)
     }
 
     /// See [`LogStore::erase`].
-    pub(crate) fn erase(&mut self, to: Position) -> Result<(), LogError> {
+    pub(crate) fn erase_log(&mut self, to: Position) -> Result<(), LogError> {
         self.raw.mut_store().log.erase(to)
     }
 
@@ -458,4 +503,15 @@ impl<L: LogStore> RaftNode<L> {
     pub(crate) fn close(&mut self) -> Result<(), LogError> {
         self.raw.mut_store().log.close()
     }
+}
+
+/// Returns whether `entry` removes a voter from a group that has exactly two voters.
+fn removes_one_of_two_voters(entry: &Entry, members: &Members) -> bool {
+    // Only a membership change has a context.
+    if entry.context.is_empty() {
+        return false;
+    }
+    let Ok(proposal) = Proposal::decode(&entry.context) else { return false };
+    let Change::Remove { id } = proposal.change else { return false };
+    members.voters.len() == 2 && members.voters.contains(&id)
 }

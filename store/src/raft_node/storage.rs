@@ -7,13 +7,13 @@ use crate::log::{LogError, LogStore};
 use crate::members::Members;
 
 /// A log with its applied index and members.
-pub(super) struct RaftLog<L> {
+pub(super) struct RaftStorage<L> {
     pub(super) log: L,
     pub(super) members: Members,
     pub(super) applied: u64,
 }
 
-impl<L: LogStore> Storage for RaftLog<L> {
+impl<L: LogStore> Storage for RaftStorage<L> {
     fn initial_state(&self) -> raft::Result<RaftState> {
         let mut hard_state: HardState = self.log.hard_state();
         // The commit index on disk may lag behind the applied index, and every
@@ -29,27 +29,27 @@ impl<L: LogStore> Storage for RaftLog<L> {
         max_size: impl Into<Option<u64>>,
         _context: GetEntriesContext,
     ) -> raft::Result<Vec<Entry>> {
-        if low <= self.log.truncated().index {
+        if low <= self.log.truncated_position().index {
             return Err(StorageError::Compacted.into());
         }
         if low == high {
             return Ok(Vec::new());
         }
-        self.log.entries(low, high, max_size.into().unwrap_or(u64::MAX)).map_err(storage_error)
+        self.log.entries(low, high, max_size.into().unwrap_or(u64::MAX)).map_err(to_raft_error)
     }
 
     fn term(&self, index: u64) -> raft::Result<u64> {
-        if index < self.log.truncated().index {
+        if index < self.log.truncated_position().index {
             return Err(StorageError::Compacted.into());
         }
         if index > self.log.last_index() {
             return Err(StorageError::Unavailable.into());
         }
-        self.log.term(index).map_err(storage_error)
+        self.log.term(index).map_err(to_raft_error)
     }
 
     fn first_index(&self) -> raft::Result<u64> {
-        Ok(self.log.truncated().index + 1)
+        Ok(self.log.truncated_position().index + 1)
     }
 
     fn last_index(&self) -> raft::Result<u64> {
@@ -72,18 +72,18 @@ impl<L: LogStore> Storage for RaftLog<L> {
     }
 }
 
-fn storage_error(error: LogError) -> raft::Error {
+fn to_raft_error(error: LogError) -> raft::Error {
     raft::Error::Store(StorageError::Other(Box::new(error)))
 }
 
 /// Raft's own log lines, as `tracing` events.
-pub(super) fn logger() -> slog::Logger {
-    slog::Logger::root(ToTracing, slog::o!())
+pub(super) fn tracing_logger() -> slog::Logger {
+    slog::Logger::root(TracingDrain, slog::o!())
 }
 
-struct ToTracing;
+struct TracingDrain;
 
-impl slog::Drain for ToTracing {
+impl slog::Drain for TracingDrain {
     type Ok = ();
     type Err = slog::Never;
 

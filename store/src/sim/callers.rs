@@ -29,29 +29,29 @@ pub(super) enum Workload {
 #[derive(Default)]
 pub(super) struct Caller {
     /// Last known revision of each key.
-    modified: [Option<u64>; KEYS.len()],
+    known_revisions: [Option<u64>; KEYS.len()],
     /// Kinds of requests that it makes.
     pub(super) workload: Workload,
 }
 
 impl Caller {
     /// Chooses the next request; without a transaction it is a read.
-    pub(super) fn begin(
+    pub(super) fn begin_random_request(
         &mut self,
         rng: &mut StdRng,
         history: &mut History,
         leadership: Leadership,
     ) -> (usize, Option<Txn>) {
-        let reads = match self.workload {
+        let is_read = match self.workload {
             Workload::Mixed => rng.random_bool(0.3),
             Workload::Writes => false,
             Workload::Reads => true,
         };
-        if reads {
+        if is_read {
             return (history.begin(Operation::Read), None);
         }
-        let at = rng.random_range(0..KEYS.len());
-        let key = Key::from(KEYS[at]);
+        let key_index = rng.random_range(0..KEYS.len());
+        let key = Key::from(KEYS[key_index]);
         // The value is the number of the call.
         let draft = Draft {
             bytes: Bytes::from(history.next_call().to_string()),
@@ -63,14 +63,14 @@ impl Caller {
             _ if self.workload == Workload::Writes => put,
             0..3 => put,
             3 => put.when(Compare::Absent(key)),
-            4..6 => match self.modified[at] {
+            4..6 => match self.known_revisions[key_index] {
                 Some(modified) => put.when(Compare::Unchanged(key, Revision(modified))),
                 None => put,
             },
             6 => Txn::default().write(Write::Delete(key)),
             7 => Txn::default().when(Compare::Present(key.clone())).write(Write::Delete(key)),
             8 => {
-                let other = Key::from(KEYS[(at + 1) % KEYS.len()]);
+                let other = Key::from(KEYS[(key_index + 1) % KEYS.len()]);
                 put.write(Write::Put(other, draft))
             }
             // Controllers on the leader write like this.
@@ -80,17 +80,17 @@ impl Caller {
         (history.begin(Operation::Write(txn.clone())), Some(txn))
     }
 
-    pub(super) fn learn(&mut self, outcome: &Outcome) {
+    pub(super) fn update_known_revisions(&mut self, outcome: &Outcome) {
         match outcome {
             Outcome::Read { entries, .. } => {
-                for (key, modified) in KEYS.iter().zip(&mut self.modified) {
-                    let found = entries.iter().find(|(found, ..)| found == key);
-                    *modified = found.map(|(_, at, _)| *at);
+                for (key, modified) in KEYS.iter().zip(&mut self.known_revisions) {
+                    let entry = entries.iter().find(|(entry_key, ..)| entry_key == key);
+                    *modified = entry.map(|(_, revision, _)| *revision);
                 }
             }
             Outcome::Conflict { key, modified } => {
-                if let Some(at) = KEYS.iter().position(|known| known == key) {
-                    self.modified[at] = *modified;
+                if let Some(key_index) = KEYS.iter().position(|known| known == key) {
+                    self.known_revisions[key_index] = *modified;
                 }
             }
             Outcome::Written { .. }
@@ -106,50 +106,50 @@ impl Caller {
 pub(super) struct Watcher {
     prefix: &'static str,
     /// Member and watch in use.
-    open: Option<(u64, Arc<Shared>, Watch)>,
+    open_watch: Option<(u64, Arc<Shared>, Watch)>,
     /// Revision up to which all events were received.
-    seen: u64,
+    seen_revision: u64,
     /// Number of events received.
     pub(super) received: usize,
 }
 
 impl Watcher {
     pub(super) fn new(prefix: &'static str) -> Self {
-        Self { prefix, open: None, seen: 0, received: 0 }
+        Self { prefix, open_watch: None, seen_revision: 0, received: 0 }
     }
 
     /// Takes new events and compares them with the published ones. If the
     /// member is gone, the watch continues at another.
-    pub(super) fn look(
+    pub(super) fn receive_and_check_events(
         &mut self,
-        other: u64,
-        shared: impl Fn(u64) -> Option<Arc<Shared>>,
+        fallback_member: u64,
+        shared_state_of: impl Fn(u64) -> Option<Arc<Shared>>,
         history: &History,
     ) -> Result<(), String> {
-        let lives = |(id, opened, _): &(u64, Arc<Shared>, Watch)| {
-            shared(*id).is_some_and(|now| Arc::ptr_eq(opened, &now))
+        let is_same_process = |(id, opened, _): &(u64, Arc<Shared>, Watch)| {
+            shared_state_of(*id).is_some_and(|current| Arc::ptr_eq(opened, &current))
         };
-        if !self.open.as_ref().is_some_and(lives) {
-            self.open = None;
-            let Some(shared) = shared(other) else { return Ok(()) };
+        if !self.open_watch.as_ref().is_some_and(is_same_process) {
+            self.open_watch = None;
+            let Some(shared) = shared_state_of(fallback_member) else { return Ok(()) };
             let range = KeyRange::prefix(self.prefix);
-            match Watch::new(shared.clone(), vec![range], Revision(self.seen)) {
-                Ok(watch) => self.open = Some((other, shared, watch)),
+            match Watch::new(shared.clone(), vec![range], Revision(self.seen_revision)) {
+                Ok(watch) => self.open_watch = Some((fallback_member, shared, watch)),
                 // List, and watch from there.
-                Err(StoreError::Compacted { .. }) => self.list(&shared),
+                Err(StoreError::Compacted { .. }) => self.relist(&shared),
                 // That member is behind. The next attempt is later or
                 // elsewhere.
                 Err(StoreError::Future { .. }) => {}
                 Err(error) => return Err(format!("a watch is refused: {error}")),
             }
         }
-        let Some((_, shared, watch)) = &mut self.open else { return Ok(()) };
+        let Some((_, shared, watch)) = &mut self.open_watch else { return Ok(()) };
         let events = match watch.try_next() {
             Ok(events) => events,
             Err(StoreError::Compacted { .. }) => {
                 let shared = shared.clone();
-                self.open = None;
-                self.list(&shared);
+                self.open_watch = None;
+                self.relist(&shared);
                 return Ok(());
             }
             Err(error) => return Err(format!("a watch ends: {error}")),
@@ -157,14 +157,14 @@ impl Watcher {
         let reached = watch.revision().0;
         let received: Vec<_> =
             (events.iter()).map(|event| (event.revision.0, Change::of(event))).collect();
-        history.check_watch(self.prefix, self.seen, reached, &received)?;
+        history.check_watch(self.prefix, self.seen_revision, reached, &received)?;
         self.received += received.len();
-        self.seen = reached;
+        self.seen_revision = reached;
         Ok(())
     }
 
-    fn list(&mut self, shared: &Shared) {
+    fn relist(&mut self, shared: &Shared) {
         // A member that is behind must not send a client back.
-        self.seen = self.seen.max(shared.view.read().snapshot.revision().0);
+        self.seen_revision = self.seen_revision.max(shared.view.read().snapshot.revision().0);
     }
 }

@@ -20,13 +20,13 @@ use raft::eraftpb::{Entry, HardState};
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 
-use super::plan::Plan;
-use super::planted::{Bug, is_planted};
+use super::plan::SimulationPlan;
+use super::planted::{PlantedBug, is_planted};
 use crate::checkpointer::Checkpointer;
-use crate::disk::force::new_group;
+use crate::disk::force::replay_into_new_group;
 use crate::encryption::Cipher;
 use crate::log::memory::MemoryLog;
-use crate::log::{FIRST, LogError, LogStore, Position};
+use crate::log::{FIRST_POSITION, LogError, LogStore, Position};
 use crate::members::Members;
 use crate::state::Meta;
 use crate::state_machine::{Entries, StateMachine};
@@ -36,40 +36,40 @@ use crate::view::{Applied, Shared, Snapshot, View};
 
 /// Calls of the checkpointer that a save takes: the real one saves on another
 /// thread.
-const SAVE_TAKES: u32 = 5;
+const CALLS_PER_SAVE: u32 = 5;
 
 /// Crashes during a rare operation, for one during a write to the log.
-const RARE: f64 = 5.0;
+const RARE_OPERATION_CRASH_FACTOR: f64 = 5.0;
 
 /// One member's disk. Clones are the same disk.
 #[derive(Clone)]
-pub(super) struct Disk(Arc<Mutex<Content>>);
+pub(super) struct Disk(Arc<Mutex<DiskContent>>);
 
-struct Content {
+struct DiskContent {
     log: MemoryLog,
     /// Writes that are only in the page cache: a process died between a write
     /// and its sync, or the disk lies about syncs.
     unsynced: Vec<(Vec<Entry>, HardState)>,
     /// The log after the last saved state is damaged.
-    damaged: bool,
-    tree: Option<Saved>,
-    snapshot: Option<Saved>,
+    is_log_damaged: bool,
+    tree: Option<SavedState>,
+    snapshot: Option<SavedState>,
     /// Received from the leader, not yet adopted.
-    received: Option<Saved>,
-    full: bool,
+    received: Option<SavedState>,
+    is_full: bool,
     /// There is room for the log, but not for a saved state.
-    cramped: bool,
-    failpoint: f64,
+    is_almost_full: bool,
+    crash_probability: f64,
     /// Share of syncs that are slow.
-    slow_syncs: f64,
+    slow_sync_probability: f64,
     /// A sync of this turn is slow.
-    slow: bool,
+    is_in_slow_sync: bool,
     rng: StdRng,
 }
 
 /// An applied state.
 #[derive(Clone)]
-struct Saved {
+struct SavedState {
     entries: Entries,
     revision: Revision,
     applied: Applied,
@@ -77,10 +77,10 @@ struct Saved {
 
 /// Parts of a disk that may turn out damaged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Part {
+pub(super) enum DiskPart {
     Tree,
     Snapshot,
-    Both,
+    TreeAndSnapshot,
     Log,
 }
 
@@ -91,12 +91,12 @@ enum CrashPoint {
     After,
 }
 
-impl Content {
-    fn crash_point(&mut self, factor: f64) -> CrashPoint {
-        if self.full {
+impl DiskContent {
+    fn choose_crash_point(&mut self, factor: f64) -> CrashPoint {
+        if self.is_full {
             return CrashPoint::Before;
         }
-        if !self.rng.random_bool(self.failpoint * factor) {
+        if !self.rng.random_bool(self.crash_probability * factor) {
             return CrashPoint::Never;
         }
         if self.rng.random_bool(0.5) { CrashPoint::Before } else { CrashPoint::After }
@@ -105,157 +105,163 @@ impl Content {
     /// Does `work` unless the process crashes before it. An error means that it
     /// crashed, before or after. This is for operations that are much rarer than
     /// writes to the log, and so crash more often.
-    fn at_risk(&mut self, work: impl FnOnce(&mut Self)) -> Result<(), LogError> {
-        match self.crash_point(RARE) {
+    fn run_with_possible_crash(&mut self, work: impl FnOnce(&mut Self)) -> Result<(), LogError> {
+        match self.choose_crash_point(RARE_OPERATION_CRASH_FACTOR) {
             CrashPoint::Never => work(self),
-            CrashPoint::Before => return Err(died()),
+            CrashPoint::Before => return Err(simulated_crash_error()),
             CrashPoint::After => {
                 work(self);
-                return Err(died());
+                return Err(simulated_crash_error());
             }
         }
         Ok(())
     }
 
-    /// Makes all writes durable except the last `kept_back`.
-    fn sync(&mut self, kept_back: usize) {
-        let synced = self.unsynced.len().saturating_sub(kept_back);
+    /// Makes all writes durable except the last `leave_unsynced`.
+    fn sync(&mut self, leave_unsynced: usize) {
+        let synced = self.unsynced.len().saturating_sub(leave_unsynced);
         for (entries, hard_state) in self.unsynced.drain(..synced) {
             self.log.append(&entries, &hard_state).expect("memory does not fail");
         }
     }
 }
 
-fn died() -> LogError {
+fn simulated_crash_error() -> LogError {
     LogError::Io { doing: "used", reason: "the simulated process dies here".into() }
 }
 
-fn refused(error: LogError) -> StoreError {
+fn to_store_error(error: LogError) -> StoreError {
     StoreError::Disk(error.to_string())
 }
 
 impl Disk {
     /// Creates an empty disk; with `members`, that of a founding member.
-    pub(super) fn new(seed: u64, plan: &Plan, members: Option<&Members>) -> Self {
+    pub(super) fn new(seed: u64, plan: &SimulationPlan, members: Option<&Members>) -> Self {
         let mut log = MemoryLog::default();
         if let Some(members) = members {
             log.initialize(members).expect("memory does not fail");
         }
-        Self(Arc::new(Mutex::new(Content {
+        Self(Arc::new(Mutex::new(DiskContent {
             log,
             unsynced: Vec::new(),
-            damaged: false,
+            is_log_damaged: false,
             tree: None,
             snapshot: None,
             received: None,
-            full: false,
-            cramped: false,
-            failpoint: plan.failpoint,
-            slow_syncs: plan.slow_syncs,
-            slow: false,
+            is_full: false,
+            is_almost_full: false,
+            crash_probability: plan.disk_crash_probability,
+            slow_sync_probability: plan.slow_sync_probability,
+            is_in_slow_sync: false,
             rng: StdRng::seed_from_u64(seed),
         })))
     }
 
-    fn content(&self) -> MutexGuard<'_, Content> {
+    fn lock_content(&self) -> MutexGuard<'_, DiskContent> {
         self.0.lock()
     }
 
     /// Fills the disk completely, or leaves room for the log.
-    pub(super) fn fill(&self, all: bool) {
-        let mut content = self.content();
-        (content.full, content.cramped) = (all, !all);
+    pub(super) fn use_up_space(&self, completely: bool) {
+        let mut content = self.lock_content();
+        content.is_full = completely;
+        content.is_almost_full = !completely;
     }
 
     /// Frees the space again.
-    pub(super) fn make_room(&self) {
-        let mut content = self.content();
-        (content.full, content.cramped) = (false, false);
+    pub(super) fn free_space(&self) {
+        let mut content = self.lock_content();
+        content.is_full = false;
+        content.is_almost_full = false;
     }
 
     /// Disables all faults, but a disk whose every sync is slow stays so.
-    pub(super) fn calm_down(&self) {
-        self.make_room();
-        let mut content = self.content();
-        (content.failpoint, content.slow_syncs) = (0.0, content.slow_syncs.floor());
+    pub(super) fn disable_faults(&self) {
+        self.free_space();
+        let mut content = self.lock_content();
+        content.crash_probability = 0.0;
+        // Rounding down keeps a probability of 1, and turns every smaller probability into 0.
+        content.slow_sync_probability = content.slow_sync_probability.floor();
     }
 
     /// Index of the last log entry.
     pub(super) fn last_index(&self) -> u64 {
-        let content = self.content();
-        let waiting = content.unsynced.iter().filter_map(|(entries, _)| entries.last());
-        waiting.map(|entry| entry.index).fold(content.log.last_index(), u64::max)
+        let content = self.lock_content();
+        let unsynced = content.unsynced.iter().filter_map(|(entries, _)| entries.last());
+        unsynced.map(|entry| entry.index).fold(content.log.last_index(), u64::max)
     }
 
     /// Whether a slow sync has begun in this turn.
-    pub(super) fn is_slow(&self) -> bool {
-        self.content().slow
+    pub(super) fn is_in_slow_sync(&self) -> bool {
+        self.lock_content().is_in_slow_sync
     }
 
     /// Ends the turn, and returns whether it had a slow sync.
-    pub(super) fn end_turn(&self) -> bool {
-        std::mem::take(&mut self.content().slow)
+    pub(super) fn take_slow_sync_flag(&self) -> bool {
+        std::mem::take(&mut self.lock_content().is_in_slow_sync)
     }
 
     /// Makes a member of this disk's group the only member of a new one. Returns the
     /// log position from which it begins.
-    pub(super) fn begin_group(
+    pub(super) fn force_new_group(
         &self,
         member: u64,
         cipher: &Cipher,
         random: u32,
     ) -> Result<u64, String> {
-        let Opened { log, mut machine, applied, .. } = self.open(0)?;
-        let applied = new_group(member, &log, cipher, &mut machine, &applied, random)
+        let OpenedDisk { log, mut machine, applied, .. } = self.open(0)?;
+        let applied = replay_into_new_group(member, &log, cipher, &mut machine, &applied, random)
             .map_err(|error| error.to_string())?;
         let index = applied.position.index;
         let entries = machine.entries().clone();
         let revision = machine.revision();
-        self.content().received = Some(Saved { entries, revision, applied });
+        self.lock_content().received = Some(SavedState { entries, revision, applied });
         Ok(index)
     }
 
     /// Simulates a power cut, which loses unsynced writes.
     pub(super) fn lose_power(&self) {
-        self.content().unsynced.clear();
+        self.lock_content().unsynced.clear();
     }
 
     /// Whether a member could start again without this part.
-    pub(super) fn survives(&self, part: Part) -> bool {
-        let content = self.content();
-        let from_the_start = content.log.truncated().index <= FIRST.index;
+    pub(super) fn can_start_without(&self, part: DiskPart) -> bool {
+        let content = self.lock_content();
+        let has_complete_log = content.log.truncated_position().index <= FIRST_POSITION.index;
         match part {
-            Part::Tree => content.snapshot.is_some() || from_the_start,
-            Part::Snapshot => content.tree.is_some() || from_the_start,
-            Part::Both => from_the_start,
-            Part::Log => false,
+            DiskPart::Tree => content.snapshot.is_some() || has_complete_log,
+            DiskPart::Snapshot => content.tree.is_some() || has_complete_log,
+            DiskPart::TreeAndSnapshot => has_complete_log,
+            DiskPart::Log => false,
         }
     }
 
     /// Damages a part, so that its checksum fails and it cannot be used.
-    pub(super) fn damage(&self, part: Part) {
-        let mut content = self.content();
-        if matches!(part, Part::Tree | Part::Both) {
+    pub(super) fn damage(&self, part: DiskPart) {
+        let mut content = self.lock_content();
+        if matches!(part, DiskPart::Tree | DiskPart::TreeAndSnapshot) {
             content.tree = None;
         }
-        if matches!(part, Part::Snapshot | Part::Both) {
+        if matches!(part, DiskPart::Snapshot | DiskPart::TreeAndSnapshot) {
             content.snapshot = None;
         }
-        content.damaged |= part == Part::Log;
+        content.is_log_damaged |= part == DiskPart::Log;
     }
 
     /// Whether the log is damaged, which prevents every start.
-    pub(super) fn is_damaged(&self) -> bool {
-        self.content().damaged
+    pub(super) fn is_log_damaged(&self) -> bool {
+        self.lock_content().is_log_damaged
     }
 
     /// Loads the content of the disk, as `disk::open` does for a real one.
-    pub(super) fn open(&self, history_bytes: usize) -> Result<Opened, String> {
-        let mut content = self.content();
+    pub(super) fn open(&self, history_bytes: usize) -> Result<OpenedDisk, String> {
+        let mut content = self.lock_content();
         if let Some(received) = content.received.take() {
             let position = received.applied.position;
             content.tree = None;
-            if content.log.truncated().index < position.index && !is_planted(Bug::HalfSnapshot) {
+            if content.log.truncated_position().index < position.index
+                && !is_planted(PlantedBug::HalfSnapshot)
+            {
                 let mut hard_state = content.log.hard_state();
                 hard_state.term = hard_state.term.max(position.term);
                 hard_state.commit = position.index;
@@ -265,21 +271,22 @@ impl Disk {
         }
         // Everything that is read is made durable first.
         content.sync(0);
-        let truncated = content.log.truncated();
-        let reaches = |saved: &&Saved| saved.applied.position.index >= truncated.index;
-        let tree = content.tree.as_ref().filter(reaches);
-        let saved = match tree.or(content.snapshot.as_ref().filter(reaches)).cloned() {
+        let truncated = content.log.truncated_position();
+        let covers_truncated_log =
+            |saved: &&SavedState| saved.applied.position.index >= truncated.index;
+        let tree = content.tree.as_ref().filter(covers_truncated_log);
+        let saved = match tree.or(content.snapshot.as_ref().filter(covers_truncated_log)).cloned() {
             Some(saved) => saved,
-            None if truncated.index <= FIRST.index => Saved {
+            None if truncated.index <= FIRST_POSITION.index => SavedState {
                 entries: Entries::new(),
                 revision: Revision(0),
                 applied: Applied {
-                    position: if content.log.bootstrap().is_some() {
-                        FIRST
+                    position: if content.log.initial_members().is_some() {
+                        FIRST_POSITION
                     } else {
                         Position::default()
                     },
-                    members: Arc::new(content.log.bootstrap().unwrap_or_default()),
+                    members: Arc::new(content.log.initial_members().unwrap_or_default()),
                 },
             },
             None => return Err(format!("no state since entry {}", truncated.index)),
@@ -299,13 +306,13 @@ impl Disk {
             applied: saved.applied.clone(),
             history: History::new(saved.revision, Duration::from_secs(300), history_bytes),
         }));
-        let log = SimLog { seen: content.log.clone(), disk: self.clone() };
-        Ok(Opened { log, machine, applied: saved.applied, shared })
+        let log = SimLog { in_memory: content.log.clone(), disk: self.clone() };
+        Ok(OpenedDisk { log, machine, applied: saved.applied, shared })
     }
 }
 
 /// State from which a member starts.
-pub(super) struct Opened {
+pub(super) struct OpenedDisk {
     pub(super) log: SimLog,
     pub(super) machine: StateMachine,
     pub(super) applied: Applied,
@@ -315,82 +322,86 @@ pub(super) struct Opened {
 /// A log on a [`Disk`].
 pub(super) struct SimLog {
     /// The log as the process sees it.
-    seen: MemoryLog,
+    in_memory: MemoryLog,
     disk: Disk,
 }
 
 impl LogStore for SimLog {
-    fn bootstrap(&self) -> Option<Members> {
-        self.seen.bootstrap()
+    fn initial_members(&self) -> Option<Members> {
+        self.in_memory.initial_members()
     }
 
     fn initialize(&mut self, members: &Members) -> Result<(), LogError> {
-        self.seen.initialize(members)?;
-        self.disk.content().log.initialize(members)
+        self.in_memory.initialize(members)?;
+        self.disk.lock_content().log.initialize(members)
     }
 
     fn hard_state(&self) -> HardState {
-        self.seen.hard_state()
+        self.in_memory.hard_state()
     }
 
-    fn truncated(&self) -> Position {
-        self.seen.truncated()
+    fn truncated_position(&self) -> Position {
+        self.in_memory.truncated_position()
     }
 
     fn last_index(&self) -> u64 {
-        self.seen.last_index()
+        self.in_memory.last_index()
     }
 
     fn append(&mut self, entries: &[Entry], hard_state: &HardState) -> Result<(), LogError> {
-        self.seen.append(entries, hard_state)?;
+        self.in_memory.append(entries, hard_state)?;
         let mut hard_state = hard_state.clone();
-        if is_planted(Bug::ForgetVote) {
+        if is_planted(PlantedBug::ForgetVote) {
             hard_state.vote = 0;
         }
-        let mut content = self.disk.content();
+        let mut content = self.disk.lock_content();
         let written = (entries.to_vec(), hard_state);
-        match content.crash_point(1.0) {
+        match content.choose_crash_point(1.0) {
             CrashPoint::Before => {
-                if !content.full && content.rng.random_bool(0.5) {
+                if !content.is_full && content.rng.random_bool(0.5) {
                     content.unsynced.push(written);
                 }
-                Err(died())
+                Err(simulated_crash_error())
             }
             crash_point => {
                 content.unsynced.push(written);
-                content.sync(usize::from(is_planted(Bug::AcknowledgeBeforeSync)));
-                let slow_syncs = content.slow_syncs;
-                content.slow |= content.rng.random_bool(slow_syncs);
-                if matches!(crash_point, CrashPoint::After) { Err(died()) } else { Ok(()) }
+                content.sync(usize::from(is_planted(PlantedBug::AcknowledgeBeforeSync)));
+                let slow_syncs = content.slow_sync_probability;
+                content.is_in_slow_sync |= content.rng.random_bool(slow_syncs);
+                if matches!(crash_point, CrashPoint::After) {
+                    Err(simulated_crash_error())
+                } else {
+                    Ok(())
+                }
             }
         }
     }
 
     fn entries(&self, low: u64, high: u64, max_bytes: u64) -> Result<Vec<Entry>, LogError> {
-        self.seen.entries(low, high, max_bytes)
+        self.in_memory.entries(low, high, max_bytes)
     }
 
     fn term(&self, index: u64) -> Result<u64, LogError> {
-        self.seen.term(index)
+        self.in_memory.term(index)
     }
 
     fn truncate(&mut self, to: Position) -> Result<(), LogError> {
-        self.seen.truncate(to)?;
-        self.disk
-            .content()
-            .at_risk(|content| content.log.truncate(to).expect("memory does not fail"))
+        self.in_memory.truncate(to)?;
+        self.disk.lock_content().run_with_possible_crash(|content| {
+            content.log.truncate(to).expect("memory does not fail")
+        })
     }
 
     fn reset(&mut self, to: Position, hard_state: &HardState) -> Result<(), LogError> {
-        self.seen.reset(to, hard_state)?;
-        self.disk.content().at_risk(|content| {
+        self.in_memory.reset(to, hard_state)?;
+        self.disk.lock_content().run_with_possible_crash(|content| {
             content.unsynced.clear();
             content.log.reset(to, hard_state).expect("memory does not fail");
         })
     }
 
-    fn bytes(&self) -> u64 {
-        self.seen.bytes()
+    fn size_bytes(&self) -> u64 {
+        self.in_memory.size_bytes()
     }
 
     fn close(&mut self) -> Result<(), LogError> {
@@ -402,19 +413,19 @@ impl LogStore for SimLog {
 pub(super) struct SimCheckpointer {
     disk: Disk,
     shared: Arc<Shared>,
-    every: u64,
-    uncovered: u64,
-    saving: Option<(Saved, u32)>,
+    entries_per_save: u64,
+    entries_since_save: u64,
+    saving: Option<(SavedState, u32)>,
 }
 
 impl SimCheckpointer {
-    pub(super) fn new(disk: Disk, shared: Arc<Shared>, every: u64) -> Self {
-        Self { disk, shared, every, uncovered: 0, saving: None }
+    pub(super) fn new(disk: Disk, shared: Arc<Shared>, entries_per_save: u64) -> Self {
+        Self { disk, shared, entries_per_save, entries_since_save: 0, saving: None }
     }
 
-    fn published(&self) -> Saved {
+    fn copy_published_state(&self) -> SavedState {
         let view = self.shared.view.read();
-        Saved {
+        SavedState {
             entries: view.snapshot.entries().clone(),
             revision: view.snapshot.revision(),
             applied: view.applied.clone(),
@@ -423,23 +434,28 @@ impl SimCheckpointer {
 }
 
 impl Checkpointer for SimCheckpointer {
-    fn note(&mut self, _: u64) {
-        self.uncovered += 1;
+    fn record_applied_bytes(&mut self, _: u64) {
+        self.entries_since_save += 1;
     }
 
-    fn follow(&mut self, _: u64, _: u64, _: Position) -> Result<Option<Position>, StoreError> {
-        let Some((mut saved, left)) = self.saving.take() else {
-            if self.uncovered >= self.every {
-                self.uncovered = 0;
-                self.saving = Some((self.published(), SAVE_TAKES));
+    fn checkpoint_if_due(
+        &mut self,
+        _: u64,
+        _: u64,
+        _: Position,
+    ) -> Result<Option<Position>, StoreError> {
+        let Some((mut saved, calls_left)) = self.saving.take() else {
+            if self.entries_since_save >= self.entries_per_save {
+                self.entries_since_save = 0;
+                self.saving = Some((self.copy_published_state(), CALLS_PER_SAVE));
             }
             return Ok(None);
         };
-        if left > 0 {
-            self.saving = Some((saved, left - 1));
+        if calls_left > 0 {
+            self.saving = Some((saved, calls_left - 1));
             return Ok(None);
         }
-        if is_planted(Bug::ApplyTwice) {
+        if is_planted(PlantedBug::ApplyTwice) {
             let view = self.shared.view.read();
             saved.entries = view.snapshot.entries().clone();
             saved.revision = view.snapshot.revision();
@@ -447,31 +463,42 @@ impl Checkpointer for SimCheckpointer {
         let position = saved.applied.position;
         // The process may crash between the two files. The tree is written
         // later, from the state applied by then.
-        let tree = if is_planted(Bug::ApplyTwice) { saved.clone() } else { self.published() };
-        let mut content = self.disk.content();
-        if content.cramped {
+        let tree = if is_planted(PlantedBug::ApplyTwice) {
+            saved.clone()
+        } else {
+            self.copy_published_state()
+        };
+        let mut content = self.disk.lock_content();
+        if content.is_almost_full {
             return Ok(None);
         }
-        content.at_risk(|content| content.snapshot = Some(saved)).map_err(refused)?;
-        content.at_risk(|content| content.tree = Some(tree)).map_err(refused)?;
+        content
+            .run_with_possible_crash(|content| content.snapshot = Some(saved))
+            .map_err(to_store_error)?;
+        content
+            .run_with_possible_crash(|content| content.tree = Some(tree))
+            .map_err(to_store_error)?;
         Ok(Some(position))
     }
 
-    fn receive(&mut self, meta: &Meta, entries: &Entries) -> Result<(), StoreError> {
+    fn save_received_snapshot(&mut self, meta: &Meta, entries: &Entries) -> Result<(), StoreError> {
         self.saving = None;
         let entries = entries.clone();
         let applied = meta.applied.clone();
-        let saved = Saved { entries, revision: meta.revision, applied };
-        self.disk.content().at_risk(|content| content.received = Some(saved)).map_err(refused)
+        let saved = SavedState { entries, revision: meta.revision, applied };
+        self.disk
+            .lock_content()
+            .run_with_possible_crash(|content| content.received = Some(saved))
+            .map_err(to_store_error)
     }
 
-    fn adopt(&mut self) -> Result<(), StoreError> {
-        self.uncovered = 0;
-        let adopt = |content: &mut Content| {
+    fn adopt_received_snapshot(&mut self) -> Result<(), StoreError> {
+        self.entries_since_save = 0;
+        let adopt = |content: &mut DiskContent| {
             content.snapshot = content.received.take();
             content.tree = None;
         };
-        self.disk.content().at_risk(adopt).map_err(refused)
+        self.disk.lock_content().run_with_possible_crash(adopt).map_err(to_store_error)
     }
 
     fn close(&mut self) -> Result<(), StoreError> {

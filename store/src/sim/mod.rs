@@ -29,19 +29,20 @@ mod world;
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use plan::Plan;
-use planted::{Bug, plant};
+use plan::SimulationPlan;
+use planted::{PlantedBug, set_planted_bug};
 use skiff_test_needs::search_size;
-use world::{Summary, World};
+use world::{RunSummary, SimulatedWorld};
 
 /// Number of seeds in a plain test run. `make test-all` and `make sim` run more.
-const SEEDS: u64 = 50;
+const DEFAULT_SEED_COUNT: u64 = 50;
 
-fn run(seed: u64, planted: Option<Bug>) -> Result<Summary, String> {
-    plant(planted);
+fn simulate_seed(seed: u64, planted: Option<PlantedBug>) -> Result<RunSummary, String> {
+    set_planted_bug(planted);
     // A panic is a failed assertion inside a member.
-    let result = std::panic::catch_unwind(|| World::new(Plan::of(seed)).run());
-    plant(None);
+    let result =
+        std::panic::catch_unwind(|| SimulatedWorld::new(SimulationPlan::from_seed(seed)).run());
+    set_planted_bug(None);
     result.unwrap_or_else(|panic| {
         let text = panic.downcast_ref::<String>().map(String::as_str);
         let text = text.or_else(|| panic.downcast_ref::<&str>().copied());
@@ -50,26 +51,26 @@ fn run(seed: u64, planted: Option<Bug>) -> Result<Summary, String> {
 }
 
 /// Runs a range of seeds on all CPUs and returns the first failure.
-fn first_failure(
+fn find_first_failing_seed(
     seeds: std::ops::Range<u64>,
-    planted: Option<Bug>,
-    tally: &(dyn Fn(&Summary) + Sync),
+    planted: Option<PlantedBug>,
+    on_success: &(dyn Fn(&RunSummary) + Sync),
 ) -> Option<(u64, String)> {
-    let next = AtomicU64::new(seeds.start);
+    let next_seed = AtomicU64::new(seeds.start);
     let threads = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
     std::thread::scope(|scope| {
         let workers: Vec<_> = (0..threads)
             .map(|_| {
                 scope.spawn(|| {
                     loop {
-                        let seed = next.fetch_add(1, Ordering::Relaxed);
+                        let seed = next_seed.fetch_add(1, Ordering::Relaxed);
                         if seed >= seeds.end {
                             return None;
                         }
-                        match run(seed, planted) {
-                            Ok(summary) => tally(&summary),
+                        match simulate_seed(seed, planted) {
+                            Ok(summary) => on_success(&summary),
                             Err(why) => {
-                                next.store(seeds.end, Ordering::Relaxed);
+                                next_seed.store(seeds.end, Ordering::Relaxed);
                                 return Some((seed, why));
                             }
                         }
@@ -77,25 +78,25 @@ fn first_failure(
                 })
             })
             .collect();
-        workers.into_iter().filter_map(|w| w.join().expect("a run panicked")).min()
+        workers.into_iter().filter_map(|worker| worker.join().expect("a run panicked")).min()
     })
 }
 
-fn number(variable: &str, default: u64) -> u64 {
+fn number_from_env(variable: &str, default: u64) -> u64 {
     std::env::var(variable).map_or(default, |text| text.parse().expect("a number"))
 }
 
 #[test]
 fn all_seeds_pass_the_checks() {
-    let from = number("SKIFF_SIM_FROM", 0);
-    let count = number("SKIFF_SIM_SEEDS", search_size(SEEDS, 500));
+    let from = number_from_env("SKIFF_SIM_FROM", 0);
+    let count = number_from_env("SKIFF_SIM_SEEDS", search_size(DEFAULT_SEED_COUNT, 500));
     let [writes, watched, events] = [const { AtomicU64::new(0) }; 3];
-    let tally = |summary: &Summary| {
+    let add_to_totals = |summary: &RunSummary| {
         writes.fetch_add(summary.acknowledged as u64, Ordering::Relaxed);
         watched.fetch_add(summary.watched as u64, Ordering::Relaxed);
         events.fetch_add(summary.events, Ordering::Relaxed);
     };
-    if let Some((seed, why)) = first_failure(from..from + count, None, &tally) {
+    if let Some((seed, why)) = find_first_failing_seed(from..from + count, None, &add_to_totals) {
         panic!("seed {seed}: {why}\nagain: make sim FROM={seed} SEEDS=1");
     }
     let [writes, watched, events] = [writes, watched, events].map(AtomicU64::into_inner);
@@ -104,23 +105,23 @@ fn all_seeds_pass_the_checks() {
     );
     // A group in which nothing works would pass as well. A few single seeds may
     // be quiet ones.
-    let busy = writes > 20 * count && watched > 10 * count;
-    assert!(busy || count < SEEDS, "too little happened");
+    let has_enough_activity = writes > 20 * count && watched > 10 * count;
+    assert!(has_enough_activity || count < DEFAULT_SEED_COUNT, "too little happened");
 }
 
 #[test]
 fn planted_bugs_are_found() {
-    let most = search_size(SEEDS, u64::MAX);
-    for (fault, within) in Bug::ALL.into_iter().filter(|(_, within)| *within <= most) {
-        let found = first_failure(0..within, Some(fault), &|_| {});
-        let (seed, why) = found.unwrap_or_else(|| panic!("{fault:?} was not found"));
-        println!("{fault:?} is found by seed {seed}: {why}");
+    let max_seeds = search_size(DEFAULT_SEED_COUNT, u64::MAX);
+    for (bug, within) in PlantedBug::ALL.into_iter().filter(|(_, within)| *within <= max_seeds) {
+        let failure = find_first_failing_seed(0..within, Some(bug), &|_| {});
+        let (seed, why) = failure.unwrap_or_else(|| panic!("{bug:?} was not found"));
+        println!("{bug:?} is found by seed {seed}: {why}");
     }
 }
 
 #[test]
 fn runs_are_deterministic() {
     for seed in 0..20 {
-        assert_eq!(run(seed, None), run(seed, None), "seed {seed}");
+        assert_eq!(simulate_seed(seed, None), simulate_seed(seed, None), "seed {seed}");
     }
 }

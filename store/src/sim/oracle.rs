@@ -10,7 +10,7 @@ use crate::types::Leadership;
 
 /// State of the checks. Unlike the members it survives all crashes.
 #[derive(Default)]
-pub(super) struct Oracle {
+pub(super) struct InvariantChecker {
     /// Digest of the state after each log entry.
     digests: BTreeMap<u64, u128>,
     leaders: BTreeMap<u64, u64>,
@@ -21,9 +21,14 @@ pub(super) struct Oracle {
     removed: BTreeSet<u64>,
 }
 
-impl Oracle {
+impl InvariantChecker {
     /// Checks the state of a member that has applied the log up to `index`.
-    pub(super) fn applied(&mut self, member: u64, index: u64, digest: u128) -> Result<(), String> {
+    pub(super) fn check_applied_state(
+        &mut self,
+        member: u64,
+        index: u64,
+        digest: u128,
+    ) -> Result<(), String> {
         let known = *self.digests.entry(index).or_insert(digest);
         if known == digest {
             return Ok(());
@@ -32,18 +37,18 @@ impl Oracle {
     }
 
     /// Forgets what a group did after `index` that was replaced by a new one.
-    pub(super) fn begin_group(&mut self, index: u64) {
+    pub(super) fn reset_for_new_group(&mut self, index: u64) {
         self.digests.split_off(&(index + 1));
         self.leaders.clear();
     }
 
     /// Records the members that a member has applied.
-    pub(super) fn belong(&mut self, members: &Members) {
+    pub(super) fn record_removed_members(&mut self, members: &Members) {
         self.removed.extend((1..=members.last_id).filter(|id| members.has_removed(*id)));
     }
 
     /// Checks a member that stops because it was removed.
-    pub(super) fn leaves(&self, member: u64) -> Result<(), String> {
+    pub(super) fn check_was_removed(&self, member: u64) -> Result<(), String> {
         if self.removed.contains(&member) {
             return Ok(());
         }
@@ -51,7 +56,11 @@ impl Oracle {
     }
 
     /// Checks that each term has one leader.
-    pub(super) fn leads(&mut self, member: u64, leadership: Leadership) -> Result<(), String> {
+    pub(super) fn check_one_leader_per_term(
+        &mut self,
+        member: u64,
+        leadership: Leadership,
+    ) -> Result<(), String> {
         if !leadership.is_leader {
             return Ok(());
         }
@@ -63,9 +72,13 @@ impl Oracle {
     }
 
     /// Checks a sent message: terms must not decrease, votes must not change.
-    pub(super) fn sends(&mut self, from: u64, message: &PeerMessage) -> Result<(), String> {
+    pub(super) fn check_sent_message(
+        &mut self,
+        from: u64,
+        message: &PeerMessage,
+    ) -> Result<(), String> {
         let PeerMessage::Raft(message) = message else { return Ok(()) };
-        if !is_of_its_own_term(message) {
+        if !contains_sender_term(message) {
             return Ok(());
         }
         let newest = self.terms.entry(from).or_default();
@@ -73,22 +86,22 @@ impl Oracle {
             return Err(format!("member {from} went back from term {newest} to {}", message.term));
         }
         *newest = message.term;
-        let choice = match message.get_msg_type() {
+        let candidate = match message.get_msg_type() {
             MessageType::MsgRequestVote => from,
             MessageType::MsgRequestVoteResponse if !message.reject => message.to,
             _ => return Ok(()),
         };
-        let known = *self.votes.entry((from, message.term)).or_insert(choice);
-        if known == choice {
+        let known = *self.votes.entry((from, message.term)).or_insert(candidate);
+        if known == candidate {
             return Ok(());
         }
-        Err(format!("member {from} votes for {known} and {choice} in term {}", message.term))
+        Err(format!("member {from} votes for {known} and {candidate} in term {}", message.term))
     }
 }
 
 /// Whether a message carries its sender's term. Pre-votes name the next term,
 /// and some messages name none.
-fn is_of_its_own_term(message: &Message) -> bool {
+fn contains_sender_term(message: &Message) -> bool {
     message.term != 0
         && !matches!(
             message.get_msg_type(),

@@ -4,7 +4,7 @@
 use std::cell::Cell;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Bug {
+pub(crate) enum PlantedBug {
     /// A write to the log returns before it is durable.
     AcknowledgeBeforeSync,
     /// The log does not keep the vote.
@@ -31,33 +31,33 @@ pub(crate) enum Bug {
     FollowUnknownVoters,
 }
 
-impl Bug {
+impl PlantedBug {
     /// The bugs for random runs, and the number of seeds within which it must be found.
-    pub(super) const ALL: [(Bug, u64); 11] = [
-        (Bug::AcknowledgeBeforeSync, 100),
-        (Bug::ForgetVote, 2000),
-        (Bug::SkipReadIndex, 50),
-        (Bug::LoseWatchEvent, 50),
-        (Bug::ApplyTwice, 50),
-        (Bug::RepeatForwards, 50),
-        (Bug::HalfSnapshot, 1000),
-        (Bug::ReportLearnersRemoved, 2000),
-        (Bug::IgnoreAnnouncedAddresses, 200),
-        (Bug::AcceptOtherGroups, 1000),
-        (Bug::FixedTimeout, 200),
+    pub(super) const ALL: [(PlantedBug, u64); 11] = [
+        (PlantedBug::AcknowledgeBeforeSync, 100),
+        (PlantedBug::ForgetVote, 2000),
+        (PlantedBug::SkipReadIndex, 50),
+        (PlantedBug::LoseWatchEvent, 50),
+        (PlantedBug::ApplyTwice, 50),
+        (PlantedBug::RepeatForwards, 50),
+        (PlantedBug::HalfSnapshot, 1000),
+        (PlantedBug::ReportLearnersRemoved, 2000),
+        (PlantedBug::IgnoreAnnouncedAddresses, 200),
+        (PlantedBug::AcceptOtherGroups, 1000),
+        (PlantedBug::FixedTimeout, 200),
     ];
 }
 
 thread_local! {
-    static PLANTED: Cell<Option<Bug>> = const { Cell::new(None) };
+    static PLANTED: Cell<Option<PlantedBug>> = const { Cell::new(None) };
 }
 
 /// Whether the current thread runs with the bug.
-pub(crate) fn is_planted(fault: Bug) -> bool {
-    PLANTED.get() == Some(fault)
+pub(crate) fn is_planted(bug: PlantedBug) -> bool {
+    PLANTED.get() == Some(bug)
 }
 
 /// Enables a bug, or none, for the current thread.
-pub(crate) fn plant(fault: Option<Bug>) {
-    PLANTED.set(fault);
+pub(crate) fn set_planted_bug(bug: Option<PlantedBug>) {
+    PLANTED.set(bug);
 }

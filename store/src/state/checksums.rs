@@ -15,14 +15,14 @@ use crate::log::engine::write_durably;
 
 /// Writes the checksums of all files under `dir` to `list`, durably, unless the
 /// list is already correct.
-pub(super) fn record(dir: &Path, list: &Path) -> std::io::Result<()> {
-    let observed = checksums(dir)?;
+pub(super) fn record_checksums(dir: &Path, list: &Path) -> std::io::Result<()> {
+    let observed = compute_checksum_list(dir)?;
     match std::fs::read(list) {
         Ok(recorded) if recorded == observed.as_bytes() => return Ok(()),
         Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
         _ => {}
     }
-    for file in files(dir)? {
+    for file in list_files_recursively(dir)? {
         File::open(file)?.sync_all()?;
     }
     File::open(dir)?.sync_all()?;
@@ -30,20 +30,20 @@ pub(super) fn record(dir: &Path, list: &Path) -> std::io::Result<()> {
 }
 
 /// Whether the files under `dir` match the checksums in `list`.
-pub(super) fn verify(dir: &Path, list: &Path) -> std::io::Result<bool> {
+pub(super) fn verify_checksums(dir: &Path, list: &Path) -> std::io::Result<bool> {
     let recorded = match std::fs::read(list) {
         Ok(recorded) => recorded,
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(false),
         Err(error) => return Err(error),
     };
-    Ok(recorded == checksums(dir)?.as_bytes())
+    Ok(recorded == compute_checksum_list(dir)?.as_bytes())
 }
 
 /// Computes the checksums: one line per file, in the order of their names.
-fn checksums(dir: &Path) -> std::io::Result<String> {
+fn compute_checksum_list(dir: &Path) -> std::io::Result<String> {
     let mut text = String::new();
     let mut buffer = vec![0; 64 << 10];
-    for path in files(dir)? {
+    for path in list_files_recursively(dir)? {
         let mut context = Context::new(&SHA256);
         let mut file = File::open(&path)?;
         loop {
@@ -62,18 +62,18 @@ fn checksums(dir: &Path) -> std::io::Result<String> {
 }
 
 /// All files under `dir`, sorted.
-pub(super) fn files(dir: &Path) -> std::io::Result<Vec<PathBuf>> {
-    let mut found = Vec::new();
+pub(super) fn list_files_recursively(dir: &Path) -> std::io::Result<Vec<PathBuf>> {
+    let mut paths = Vec::new();
     for file in std::fs::read_dir(dir)? {
         let file = file?;
         if file.file_type()?.is_dir() {
-            found.extend(files(&file.path())?);
+            paths.extend(list_files_recursively(&file.path())?);
         } else {
-            found.push(file.path());
+            paths.push(file.path());
         }
     }
-    found.sort();
-    Ok(found)
+    paths.sort();
+    Ok(paths)
 }
 
 #[cfg(test)]
@@ -91,18 +91,18 @@ mod tests {
             ("a file less", |dir| std::fs::remove_file(dir.join("blobs/1")).unwrap(), false),
             ("the list", |dir| std::fs::remove_file(dir.with_extension("sums")).unwrap(), false),
         ];
-        for (name, change, holds) in cases {
+        for (name, change, still_matches) in cases {
             let temporary = tempfile::tempdir().unwrap();
             let dir = temporary.path().join("state");
             let list = dir.with_extension("sums");
             std::fs::create_dir_all(dir.join("blobs")).unwrap();
             std::fs::write(dir.join("db"), b"content").unwrap();
             std::fs::write(dir.join("blobs/1"), b"large").unwrap();
-            record(&dir, &list).unwrap();
+            record_checksums(&dir, &list).unwrap();
             change(&dir);
-            assert_eq!(verify(&dir, &list).unwrap(), holds, "{name}");
-            record(&dir, &list).unwrap();
-            assert!(verify(&dir, &list).unwrap(), "{name}, recorded again");
+            assert_eq!(verify_checksums(&dir, &list).unwrap(), still_matches, "{name}");
+            record_checksums(&dir, &list).unwrap();
+            assert!(verify_checksums(&dir, &list).unwrap(), "{name}, recorded again");
         }
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::{Meta, Raw, Save, StateError, StateStore};
+use super::{Meta, StateError, StateStore, StateUpdate, UnverifiedState};
 use crate::types::{Entry, Event, Key};
 
 /// A state that exists in memory only.
@@ -15,13 +15,13 @@ pub(crate) struct MemoryState {
 }
 
 impl StateStore for MemoryState {
-    fn load(&mut self) -> Result<Raw, StateError> {
+    fn load(&mut self) -> Result<UnverifiedState, StateError> {
         let entries =
             self.entries.iter().map(|(key, entry)| (key.clone(), entry.clone())).collect();
-        Ok(Raw { meta: self.meta.clone(), entries, events: self.events.clone() })
+        Ok(UnverifiedState { meta: self.meta.clone(), entries, events: self.events.clone() })
     }
 
-    fn save(&mut self, save: &Save) -> Result<(), StateError> {
+    fn save(&mut self, save: &StateUpdate) -> Result<(), StateError> {
         for change in &save.changes {
             if let Some(old) = &change.old {
                 self.entries.remove(&old.key);
@@ -30,20 +30,20 @@ impl StateStore for MemoryState {
                 self.entries.insert(new.key.clone(), new.clone());
             }
         }
-        for (event, nth, of) in super::tree::places(&save.events) {
-            self.events.push((event.as_ref().clone(), nth, of));
+        for (event, index, count) in super::tree::number_within_revisions(&save.events) {
+            self.events.push((event.as_ref().clone(), index, count));
         }
         self.events.retain(|(event, _, _)| event.revision > save.meta.floor);
         self.meta = Some(save.meta.clone());
         Ok(())
     }
 
-    fn wipe(&mut self) -> Result<(), StateError> {
+    fn delete_all(&mut self) -> Result<(), StateError> {
         *self = Self::default();
         Ok(())
     }
 
-    fn bytes(&self) -> u64 {
+    fn size_bytes(&self) -> u64 {
         0
     }
 }

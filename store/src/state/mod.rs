@@ -48,7 +48,11 @@ pub(crate) struct Meta {
 
 impl Meta {
     /// Summary of a state that continues at `revision`, without history.
-    pub(crate) fn of(machine: &StateMachine, applied: Applied, revision: Revision) -> Self {
+    pub(crate) fn from_machine(
+        machine: &StateMachine,
+        applied: Applied,
+        revision: Revision,
+    ) -> Self {
         let count = machine.entries().len() as u64;
         Self { applied, revision, floor: revision, count, digest: machine.digest() }
     }
@@ -57,15 +61,15 @@ impl Meta {
 /// A change of one key since the last save. `old` is the entry in the saved
 /// state.
 #[derive(Debug, Clone)]
-pub(crate) struct Change {
+pub(crate) struct EntryChange {
     pub(crate) old: Option<Arc<Entry>>,
     pub(crate) new: Option<Arc<Entry>>,
 }
 
 /// Content of one save.
 #[derive(Debug)]
-pub(crate) struct Save {
-    pub(crate) changes: Vec<Change>,
+pub(crate) struct StateUpdate {
+    pub(crate) changes: Vec<EntryChange>,
     /// Events since the last save.
     pub(crate) events: Vec<Arc<Event>>,
     pub(crate) meta: Meta,
@@ -73,7 +77,7 @@ pub(crate) struct Save {
 
 /// A loaded state before its check.
 #[derive(Debug, Default)]
-pub(crate) struct Raw {
+pub(crate) struct UnverifiedState {
     pub(crate) meta: Option<Meta>,
     pub(crate) entries: Entries,
     /// Each with its place within its revision, and the number of events there.
@@ -82,7 +86,7 @@ pub(crate) struct Raw {
 
 /// A loaded state that has passed its check.
 #[derive(Debug)]
-pub(crate) struct Loaded {
+pub(crate) struct LoadedState {
     pub(crate) machine: StateMachine,
     pub(crate) applied: Applied,
     pub(crate) floor: Revision,
@@ -92,28 +96,30 @@ pub(crate) struct Loaded {
 /// A durable copy of the applied state.
 pub(crate) trait StateStore: Send {
     /// Reads everything.
-    fn load(&mut self) -> Result<Raw, StateError>;
+    fn load(&mut self) -> Result<UnverifiedState, StateError>;
 
     /// Saves changes durably. A later load sees all of them or finds nothing.
-    fn save(&mut self, save: &Save) -> Result<(), StateError>;
+    fn save(&mut self, save: &StateUpdate) -> Result<(), StateError>;
 
     /// Deletes everything.
-    fn wipe(&mut self) -> Result<(), StateError>;
+    fn delete_all(&mut self) -> Result<(), StateError>;
 
     /// Bytes that the state takes on its disk.
-    fn bytes(&self) -> u64;
+    fn size_bytes(&self) -> u64;
 }
 
 /// Accepts a state only if it is complete and unchanged. `None`: nothing was
 /// saved.
-pub(crate) fn check(raw: Raw) -> Result<Option<Loaded>, StateError> {
-    let Some(meta) = raw.meta else {
-        if raw.entries.is_empty() && raw.events.is_empty() {
+pub(crate) fn verify_loaded_state(
+    unverified: UnverifiedState,
+) -> Result<Option<LoadedState>, StateError> {
+    let Some(meta) = unverified.meta else {
+        if unverified.entries.is_empty() && unverified.events.is_empty() {
             return Ok(None);
         }
         return Err(StateError::Damaged("its summary is missing".into()));
     };
-    let machine = StateMachine::restore(raw.entries, meta.revision);
+    let machine = StateMachine::restore(unverified.entries, meta.revision);
     let count = machine.entries().len() as u64;
     if (count, machine.digest()) != (meta.count, meta.digest) {
         return Err(StateError::Damaged(format!(
@@ -124,9 +130,9 @@ pub(crate) fn check(raw: Raw) -> Result<Option<Loaded>, StateError> {
     if machine.entries().values().any(|entry| entry.modified > meta.revision) {
         return Err(StateError::Damaged("an entry is newer than the state".into()));
     }
-    check_events(&raw.events, meta.floor, meta.revision)?;
-    let events = share(raw.events, machine.entries());
-    Ok(Some(Loaded { machine, applied: meta.applied, floor: meta.floor, events }))
+    check_events(&unverified.events, meta.floor, meta.revision)?;
+    let events = deduplicate_event_entries(unverified.events, machine.entries());
+    Ok(Some(LoadedState { machine, applied: meta.applied, floor: meta.floor, events }))
 }
 
 /// Checks that every revision in the window has all of its events, in order.
@@ -135,18 +141,19 @@ fn check_events(
     floor: Revision,
     newest: Revision,
 ) -> Result<(), StateError> {
+    // The revision of the next event, and its index among the events of that revision.
     let mut expected = (Revision(floor.0 + 1), 0);
-    for (event, nth, of) in events {
-        if (event.revision, *nth) != expected || nth >= of {
+    for (event, index, count) in events {
+        if (event.revision, *index) != expected || index >= count {
             return Err(StateError::Damaged(format!(
                 "the history has a gap at revision {}",
                 expected.0
             )));
         }
-        expected = if nth + 1 == *of {
+        expected = if index + 1 == *count {
             (Revision(event.revision.0 + 1), 0)
         } else {
-            (event.revision, nth + 1)
+            (event.revision, index + 1)
         };
     }
     if expected != (Revision(newest.0 + 1), 0) {
@@ -157,18 +164,19 @@ fn check_events(
 
 /// Lets events and live entries share equal entries, as they did before they
 /// were saved.
-fn share(events: Vec<(Event, u32, u32)>, entries: &Entries) -> Vec<Arc<Event>> {
+fn deduplicate_event_entries(events: Vec<(Event, u32, u32)>, entries: &Entries) -> Vec<Arc<Event>> {
     let mut newest: HashMap<Key, Arc<Entry>> = HashMap::new();
-    let same = |known: Option<&Arc<Entry>>, read: Arc<Entry>| match known {
+    let reuse_if_same = |known: Option<&Arc<Entry>>, read: Arc<Entry>| match known {
         Some(known) if known.modified == read.modified => known.clone(),
         _ => read,
     };
     events
         .into_iter()
         .map(|(mut event, _, _)| {
-            event.previous = event.previous.map(|entry| same(newest.get(&entry.key), entry));
+            event.previous =
+                event.previous.map(|entry| reuse_if_same(newest.get(&entry.key), entry));
             event.entry = event.entry.map(|entry| {
-                let entry = same(entries.get(&*entry.key), entry);
+                let entry = reuse_if_same(entries.get(&*entry.key), entry);
                 newest.insert(entry.key.clone(), entry.clone());
                 entry
             });
@@ -202,7 +210,7 @@ pub(crate) fn decode_meta(bytes: &[u8]) -> Result<Meta, WireError> {
         count: reader.u64()?,
         digest: reader.u128()?,
     };
-    reader.end()?;
+    reader.expect_end()?;
     Ok(meta)
 }
 
@@ -212,19 +220,19 @@ mod tests {
 
     use super::*;
     use crate::encryption::Cipher;
-    use crate::log::FIRST;
+    use crate::log::FIRST_POSITION;
     use crate::types::{Draft, Txn, Write};
     use crate::view::history::History;
 
     /// A state machine with its history, and the last save.
-    struct World {
+    struct TestState {
         machine: StateMachine,
         history: History,
         saved: Entries,
         saved_revision: Revision,
     }
 
-    impl World {
+    impl TestState {
         fn new() -> Self {
             let history = History::new(Revision(0), std::time::Duration::from_secs(300), 4_000);
             Self {
@@ -245,24 +253,28 @@ mod tests {
             self.history.push(outcome.events, std::time::Duration::ZERO);
         }
 
-        fn save(&mut self) -> Save {
+        fn take_update(&mut self) -> StateUpdate {
             let entries = self.machine.entries().clone();
             let meta = Meta {
-                applied: Applied { position: FIRST, members: Arc::new(Members::single(1)) },
+                applied: Applied {
+                    position: FIRST_POSITION,
+                    members: Arc::new(Members::with_single_voter(1)),
+                },
                 revision: self.machine.revision(),
                 floor: self.history.floor(),
                 count: entries.len() as u64,
                 digest: self.machine.digest(),
             };
-            let events = self.history.after(self.saved_revision.max(meta.floor)).cloned().collect();
-            let changes = crate::checkpointer::changes(&self.saved, &entries);
+            let events =
+                self.history.events_after(self.saved_revision.max(meta.floor)).cloned().collect();
+            let changes = crate::checkpointer::diff_entries(&self.saved, &entries);
             self.saved = entries;
             self.saved_revision = meta.revision;
-            Save { changes, events, meta }
+            StateUpdate { changes, events, meta }
         }
     }
 
-    fn both(test: impl Fn(&str, &mut dyn StateStore)) {
+    fn test_both_implementations(test: impl Fn(&str, &mut dyn StateStore)) {
         test("memory", &mut memory::MemoryState::default());
         let dir = tempfile::tempdir().unwrap();
         let cipher = Arc::new(Cipher::new(&[1; 32]).unwrap());
@@ -271,51 +283,55 @@ mod tests {
 
     #[test]
     fn saved_state_is_loaded() {
-        both(|kind, state| {
-            assert!(check(state.load().unwrap()).unwrap().is_none(), "{kind}: nothing yet");
-            let mut world = World::new();
+        test_both_implementations(|kind, state| {
+            assert!(
+                verify_loaded_state(state.load().unwrap()).unwrap().is_none(),
+                "{kind}: nothing yet"
+            );
+            let mut source = TestState::new();
             for round in 0..30usize {
-                world.put("grows and shrinks", (round * 30_011) % 100_000, false);
-                world.put(&format!("k{}", round % 7), round, round % 2 == 0);
-                world.put("two", 1, false);
-                let both = Txn::default()
+                source.put("grows and shrinks", (round * 30_011) % 100_000, false);
+                source.put(&format!("k{}", round % 7), round, round % 2 == 0);
+                source.put("two", 1, false);
+                let delete_two_keys = Txn::default()
                     .write(Write::Delete(Key::from("two")))
                     .write(Write::Delete(Key::from(format!("k{}", round % 5))));
-                world.apply(both);
-                state.save(&world.save()).unwrap();
-                let loaded = check(state.load().unwrap()).unwrap().unwrap();
-                assert!(loaded.machine.entries() == world.machine.entries(), "{kind}");
-                assert_eq!(loaded.machine.digest(), world.machine.digest(), "{kind}");
-                assert_eq!(loaded.floor, world.history.floor(), "{kind}");
-                let events: Vec<_> = world.history.after(world.history.floor()).cloned().collect();
+                source.apply(delete_two_keys);
+                state.save(&source.take_update()).unwrap();
+                let loaded = verify_loaded_state(state.load().unwrap()).unwrap().unwrap();
+                assert!(loaded.machine.entries() == source.machine.entries(), "{kind}");
+                assert_eq!(loaded.machine.digest(), source.machine.digest(), "{kind}");
+                assert_eq!(loaded.floor, source.history.floor(), "{kind}");
+                let events: Vec<_> =
+                    source.history.events_after(source.history.floor()).cloned().collect();
                 assert_eq!(loaded.events, events, "{kind}");
             }
-            assert!(world.history.floor() > Revision(0), "the window has moved");
-            state.wipe().unwrap();
-            assert!(check(state.load().unwrap()).unwrap().is_none(), "{kind}: wiped");
+            assert!(source.history.floor() > Revision(0), "the window has moved");
+            state.delete_all().unwrap();
+            assert!(verify_loaded_state(state.load().unwrap()).unwrap().is_none(), "{kind}: wiped");
         });
     }
 
     #[test]
     fn a_large_save_is_loaded_whole() {
-        both(|kind, state| {
-            let mut world = World::new();
+        test_both_implementations(|kind, state| {
+            let mut source = TestState::new();
             for n in 0..20_000 {
-                world.put(&format!("k{n}"), 3, false);
+                source.put(&format!("k{n}"), 3, false);
             }
-            state.save(&world.save()).unwrap();
-            let loaded = check(state.load().unwrap()).unwrap().unwrap();
+            state.save(&source.take_update()).unwrap();
+            let loaded = verify_loaded_state(state.load().unwrap()).unwrap().unwrap();
             assert_eq!(loaded.machine.entries().len(), 20_000, "{kind}");
         });
     }
 
     #[test]
     fn incomplete_and_changed_states_are_refused() {
-        let mut world = World::new();
-        (0..10).for_each(|n| world.put(&format!("k{n}"), n, false));
+        let mut source = TestState::new();
+        (0..10).for_each(|n| source.put(&format!("k{n}"), n, false));
         let mut state = memory::MemoryState::default();
-        state.save(&world.save()).unwrap();
-        type Spoil = fn(&mut Raw);
+        state.save(&source.take_update()).unwrap();
+        type Spoil = fn(&mut UnverifiedState);
         let cases: [(&str, Spoil); 7] = [
             ("an entry is missing", |raw| drop(raw.entries.remove("k3"))),
             ("an entry is older", |raw| {
@@ -331,25 +347,25 @@ mod tests {
         for (name, spoil) in cases {
             let mut raw = state.load().unwrap();
             spoil(&mut raw);
-            assert!(matches!(check(raw), Err(StateError::Damaged(_))), "{name}");
+            assert!(matches!(verify_loaded_state(raw), Err(StateError::Damaged(_))), "{name}");
         }
-        assert!(check(state.load().unwrap()).unwrap().is_some());
+        assert!(verify_loaded_state(state.load().unwrap()).unwrap().is_some());
     }
 
     #[test]
     fn loaded_events_share_their_entries() {
-        let mut world = World::new();
-        world.put("a", 10, false);
-        world.put("a", 20, false);
+        let mut source = TestState::new();
+        source.put("a", 10, false);
+        source.put("a", 20, false);
         let mut state = memory::MemoryState::default();
-        state.save(&world.save()).unwrap();
+        state.save(&source.take_update()).unwrap();
         let dir = tempfile::tempdir().unwrap();
         let cipher = Arc::new(Cipher::new(&[1; 32]).unwrap());
         let mut tree = tree::TreeState::new(&dir.path().join("state"), cipher);
-        world.saved = Entries::new();
-        world.saved_revision = Revision(0);
-        tree.save(&world.save()).unwrap();
-        let loaded = check(tree.load().unwrap()).unwrap().unwrap();
+        source.saved = Entries::new();
+        source.saved_revision = Revision(0);
+        tree.save(&source.take_update()).unwrap();
+        let loaded = verify_loaded_state(tree.load().unwrap()).unwrap().unwrap();
         let first = loaded.events[0].entry.as_ref().unwrap();
         let before = loaded.events[1].previous.as_ref().unwrap();
         let last = loaded.events[1].entry.as_ref().unwrap();

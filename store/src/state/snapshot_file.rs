@@ -22,12 +22,12 @@ use crate::wire::{self, Kind, WireError};
 
 /// Maximum size of a record: more than an entry of the largest transaction
 /// takes.
-const MAX_RECORD: u32 = 256 << 20;
+const MAX_RECORD_BYTES: u32 = 256 << 20;
 
-const SUFFIX: &str = "snapshot";
+const SNAPSHOT_EXTENSION: &str = "snapshot";
 
 /// Extension of a snapshot from the leader that is not adopted yet.
-const RECEIVED: &str = "received";
+const RECEIVED_EXTENSION: &str = "received";
 
 /// A snapshot cannot be written, or is damaged.
 #[derive(Debug, thiserror::Error)]
@@ -45,7 +45,7 @@ pub(crate) enum SnapshotError {
 
 impl SnapshotError {
     /// Whether the disk was full, which may be temporary.
-    pub(crate) fn is_full(&self) -> bool {
+    pub(crate) fn is_disk_full(&self) -> bool {
         use std::io::ErrorKind::{QuotaExceeded, StorageFull};
         matches!(self, Self::Io(error) if matches!(error.kind(), StorageFull | QuotaExceeded))
     }
@@ -58,9 +58,9 @@ pub(crate) fn write(
     entries: &Entries,
     cipher: &Cipher,
 ) -> Result<u64, SnapshotError> {
-    let path = path(dir, meta.applied.position);
-    let bytes = write_file(&path, meta, entries, cipher)?;
-    for old in list(dir)? {
+    let path = snapshot_path(dir, meta.applied.position);
+    let bytes = write_atomically(&path, meta, entries, cipher)?;
+    for old in list_snapshot_files(dir)? {
         if old != path {
             std::fs::remove_file(old)?;
         }
@@ -70,40 +70,40 @@ pub(crate) fn write(
 
 /// Writes a complete snapshot to `path`. On an error nothing remains: a partial
 /// file would take space that the log needs.
-fn write_file(
+fn write_atomically(
     path: &Path,
     meta: &Meta,
     entries: &Entries,
     cipher: &Cipher,
 ) -> Result<u64, SnapshotError> {
-    let aside = path.with_extension("tmp");
-    let written = write_aside(&aside, meta, entries, cipher);
+    let temporary_path = path.with_extension("tmp");
+    let written = write_temporary_file(&temporary_path, meta, entries, cipher);
     if written.is_err() {
         // The first error is more useful than one about the removal.
-        let _ = std::fs::remove_file(&aside);
+        let _ = std::fs::remove_file(&temporary_path);
     }
     let bytes = written?;
-    std::fs::rename(&aside, path)?;
+    std::fs::rename(&temporary_path, path)?;
     if let Some(dir) = path.parent() {
         File::open(dir)?.sync_all()?;
     }
     Ok(bytes)
 }
 
-fn write_aside(
-    aside: &Path,
+fn write_temporary_file(
+    temporary_path: &Path,
     meta: &Meta,
     entries: &Entries,
     cipher: &Cipher,
 ) -> Result<u64, SnapshotError> {
-    let mut file = BufWriter::with_capacity(256 << 10, File::create(aside)?);
-    let head = encode_meta(meta);
-    let mut bytes = put_record(&mut file, &head)?;
+    let mut file = BufWriter::with_capacity(256 << 10, File::create(temporary_path)?);
+    let header = encode_meta(meta);
+    let mut bytes = write_record(&mut file, &header)?;
     for entry in entries.values() {
         let record = wire::encode_entry(entry, cipher).map_err(WireError::from)?;
-        bytes += put_record(&mut file, &record)?;
+        bytes += write_record(&mut file, &record)?;
     }
-    bytes += put_record(&mut file, &wire::frame(Kind::SnapshotTail, |_| {}))?;
+    bytes += write_record(&mut file, &wire::frame(Kind::SnapshotTail, |_| {}))?;
     let file = file.into_inner().map_err(std::io::IntoInnerError::into_error)?;
     file.sync_all()?;
     Ok(bytes)
@@ -111,24 +111,25 @@ fn write_aside(
 
 /// Removes partial files of a process that ended while it wrote a snapshot.
 pub(crate) fn remove_unfinished(dir: &Path) -> std::io::Result<()> {
-    let unfinished = |path: &PathBuf| path.extension().is_some_and(|extension| extension == "tmp");
-    list(dir)?.into_iter().filter(unfinished).try_for_each(std::fs::remove_file)
+    let is_unfinished =
+        |path: &PathBuf| path.extension().is_some_and(|extension| extension == "tmp");
+    list_snapshot_files(dir)?.into_iter().filter(is_unfinished).try_for_each(std::fs::remove_file)
 }
 
 /// Reads the newest snapshot; `None` if there is none.
-pub(crate) fn read(
+pub(crate) fn read_newest(
     dir: &Path,
     cipher: &Cipher,
 ) -> Result<Option<(StateMachine, Meta)>, SnapshotError> {
     let Some(path) = newest_path(dir)? else { return Ok(None) };
     let mut file = BufReader::with_capacity(256 << 10, File::open(path)?);
-    let meta = decode_meta(&get_record(&mut file)?)?;
+    let meta = decode_meta(&read_record(&mut file)?)?;
     let mut entries = Entries::new();
     for _ in 0..meta.count {
-        let entry = Arc::new(wire::decode_entry(&get_record(&mut file)?, cipher)?);
+        let entry = Arc::new(wire::decode_entry(&read_record(&mut file)?, cipher)?);
         entries.insert(entry.key.clone(), entry);
     }
-    wire::open_frame(Kind::SnapshotTail, &get_record(&mut file)?)?.end()?;
+    wire::open_frame(Kind::SnapshotTail, &read_record(&mut file)?)?.expect_end()?;
     let machine = StateMachine::restore(entries, meta.revision);
     if (machine.entries().len() as u64, machine.digest()) != (meta.count, meta.digest) {
         return Err(SnapshotError::Damaged("its entries do not match its header"));
@@ -137,94 +138,98 @@ pub(crate) fn read(
 }
 
 /// Returns the position of the newest snapshot, without reading its entries.
-pub(crate) fn newest(dir: &Path) -> Result<Option<Position>, SnapshotError> {
+pub(crate) fn newest_position(dir: &Path) -> Result<Option<Position>, SnapshotError> {
     let Some(path) = newest_path(dir)? else { return Ok(None) };
     let mut file = BufReader::new(File::open(path)?);
     // A damaged header counts as no snapshot here. An attempt to load the
     // snapshot reports the error.
-    let meta = get_record(&mut file).and_then(|head| Ok(decode_meta(&head)?));
+    let meta = read_record(&mut file).and_then(|header| Ok(decode_meta(&header)?));
     Ok(meta.ok().map(|meta| meta.applied.position))
 }
 
 fn newest_path(dir: &Path) -> std::io::Result<Option<PathBuf>> {
-    let whole = |path: &PathBuf| path.extension().is_some_and(|extension| extension == SUFFIX);
-    Ok(list(dir)?.into_iter().filter(whole).max())
+    let is_complete =
+        |path: &PathBuf| path.extension().is_some_and(|extension| extension == SNAPSHOT_EXTENSION);
+    Ok(list_snapshot_files(dir)?.into_iter().filter(is_complete).max())
 }
 
 /// Writes a snapshot received from the leader beside the current one. Durable
 /// on return.
-pub(crate) fn receive(
+pub(crate) fn write_received(
     dir: &Path,
     meta: &Meta,
     entries: &Entries,
     cipher: &Cipher,
 ) -> Result<(), SnapshotError> {
-    let path = path(dir, meta.applied.position).with_extension(RECEIVED);
-    write_file(&path, meta, entries, cipher)?;
+    let path = snapshot_path(dir, meta.applied.position).with_extension(RECEIVED_EXTENSION);
+    write_atomically(&path, meta, entries, cipher)?;
     Ok(())
 }
 
 /// Returns the position of a received snapshot that was not adopted because of
 /// a crash.
-pub(crate) fn received(dir: &Path) -> Result<Option<Position>, SnapshotError> {
+pub(crate) fn received_position(dir: &Path) -> Result<Option<Position>, SnapshotError> {
     let mut newest = None;
     for file in std::fs::read_dir(dir)? {
         let path = file?.path();
-        if path.extension().is_some_and(|extension| extension == RECEIVED) {
+        if path.extension().is_some_and(|extension| extension == RECEIVED_EXTENSION) {
             newest = newest.max(Some(path));
         }
     }
     let Some(path) = newest else { return Ok(None) };
     let mut file = BufReader::new(File::open(path)?);
-    Ok(Some(decode_meta(&get_record(&mut file)?)?.applied.position))
+    Ok(Some(decode_meta(&read_record(&mut file)?)?.applied.position))
 }
 
 /// Makes the received snapshot of `position` the current one, after the log was
 /// replaced.
-pub(crate) fn adopt(dir: &Path, position: Position) -> Result<(), SnapshotError> {
-    let path = path(dir, position);
-    std::fs::rename(path.with_extension(RECEIVED), &path)?;
+pub(crate) fn adopt_received(dir: &Path, position: Position) -> Result<(), SnapshotError> {
+    let path = snapshot_path(dir, position);
+    std::fs::rename(path.with_extension(RECEIVED_EXTENSION), &path)?;
     File::open(dir)?.sync_all()?;
     Ok(())
 }
 
 /// Total size of all snapshots.
-pub(crate) fn bytes(dir: &Path) -> std::io::Result<u64> {
-    list(dir)?.iter().map(|path| Ok(path.metadata()?.len())).sum()
+pub(crate) fn total_bytes(dir: &Path) -> std::io::Result<u64> {
+    list_snapshot_files(dir)?.iter().map(|path| Ok(path.metadata()?.len())).sum()
 }
 
 /// Names sort in the order of the log.
-fn path(dir: &Path, position: Position) -> PathBuf {
-    dir.join(format!("{:016x}-{:016x}.{SUFFIX}", position.index, position.term))
+fn snapshot_path(dir: &Path, position: Position) -> PathBuf {
+    dir.join(format!("{:016x}-{:016x}.{SNAPSHOT_EXTENSION}", position.index, position.term))
 }
 
 /// Snapshots and partial files.
-fn list(dir: &Path) -> std::io::Result<Vec<PathBuf>> {
+fn list_snapshot_files(dir: &Path) -> std::io::Result<Vec<PathBuf>> {
     let mut paths = Vec::new();
     for file in std::fs::read_dir(dir)? {
         let path = file?.path();
-        if path.extension().is_some_and(|extension| extension == SUFFIX || extension == "tmp") {
+        if path
+            .extension()
+            .is_some_and(|extension| extension == SNAPSHOT_EXTENSION || extension == "tmp")
+        {
             paths.push(path);
         }
     }
     Ok(paths)
 }
 
-fn put_record(file: &mut impl Write, record: &[u8]) -> std::io::Result<u64> {
+fn write_record(file: &mut impl Write, record: &[u8]) -> std::io::Result<u64> {
     file.write_all(&(record.len() as u32).to_le_bytes())?;
     file.write_all(record)?;
     Ok(4 + record.len() as u64)
 }
 
-pub(crate) fn get_record(file: &mut impl Read) -> Result<Vec<u8>, SnapshotError> {
-    let cut = |error: std::io::Error| match error.kind() {
+pub(crate) fn read_record(file: &mut impl Read) -> Result<Vec<u8>, SnapshotError> {
+    let to_snapshot_error = |error: std::io::Error| match error.kind() {
         std::io::ErrorKind::UnexpectedEof => SnapshotError::Damaged("it ends too early"),
         _ => SnapshotError::Io(error),
     };
     let mut len = [0; 4];
-    file.read_exact(&mut len).map_err(cut)?;
+    file.read_exact(&mut len).map_err(to_snapshot_error)?;
     let len = u32::from_le_bytes(len);
-    if len > MAX_RECORD {
+    if len > MAX_RECORD_BYTES {
         return Err(SnapshotError::Damaged("a record is impossibly long"));
     }
     // Read through `take`, so that a wrong length costs no memory up front.

@@ -38,15 +38,17 @@ use std::time::Duration;
 
 use sled::Db;
 
-use super::{Raw, Save, StateError, StateStore, checksums, decode_meta, encode_meta};
+use super::{
+    StateError, StateStore, StateUpdate, UnverifiedState, checksums, decode_meta, encode_meta,
+};
 use crate::encryption::Cipher;
 use crate::log::engine::write_durably;
 use crate::types::{Event, Revision};
 use crate::wire::{self, WireError};
 
-const META: &[u8] = b"m";
-const ENTRY: u8 = b'e';
-const EVENT: u8 = b'h';
+const META_KEY: &[u8] = b"m";
+const ENTRY_PREFIX: u8 = b'e';
+const EVENT_PREFIX: u8 = b'h';
 
 /// Bytes of a record in one row.
 const ROW_BYTES: usize = 16 << 10;
@@ -77,18 +79,18 @@ impl TreeState {
     }
 
     /// Marker file that exists while the tree is in use.
-    fn marker(&self) -> PathBuf {
+    fn busy_marker_path(&self) -> PathBuf {
         self.dir.with_extension("busy")
     }
 
     /// List of checksums that is valid while the tree is not in use.
-    fn sums(&self) -> PathBuf {
+    fn checksums_path(&self) -> PathBuf {
         self.dir.with_extension("sums")
     }
 
     fn open(&self) -> Result<Db, StateError> {
         if self.is_abandoned.get() {
-            return Err(failure("opened", &"it failed earlier; a restart enables it again"));
+            return Err(tree_io_error("opened", &"it failed earlier; a restart enables it again"));
         }
         sled::Config::new()
             .path(&self.dir)
@@ -97,27 +99,31 @@ impl TreeState {
             .flush_every_ms(None)
             .mode(sled::Mode::LowSpace)
             .open()
-            .map_err(|error| failure("opened", &error))
+            .map_err(|error| tree_io_error("opened", &error))
     }
 
     /// Opens the tree for `work`. Returns when the tree is closed, no thread
     /// writes to its files any more, and their checksums are durable.
-    fn with<T>(&self, work: impl FnOnce(&Db) -> Result<T, StateError>) -> Result<T, StateError> {
+    fn with_open_tree<T>(
+        &self,
+        work: impl FnOnce(&Db) -> Result<T, StateError>,
+    ) -> Result<T, StateError> {
         let db = self.open()?;
         let result = work(&db);
         if let Err(StateError::Io { .. }) = result {
-            self.abandon(db);
+            self.abandon_without_closing(db);
             return result;
         }
         drop(db);
-        self.wait_closed()?;
+        self.wait_until_closed()?;
         skiff_malloc::trim();
         let result = result?;
-        checksums::record(&self.dir, &self.sums()).map_err(|error| failure("synced", &error))?;
+        checksums::record_checksums(&self.dir, &self.checksums_path())
+            .map_err(|error| tree_io_error("synced", &error))?;
         Ok(result)
     }
 
-    fn abandon(&self, db: Db) {
+    fn abandon_without_closing(&self, db: Db) {
         std::mem::forget(db);
         self.is_abandoned.set(true);
         // The file stays open, so deleting it would not free its space.
@@ -126,127 +132,138 @@ impl TreeState {
 
     /// `sled` holds a lock on its file for as long as any of its threads may
     /// write to it.
-    fn wait_closed(&self) -> Result<(), StateError> {
-        let file = File::open(self.dir.join("db")).map_err(|error| failure("closed", &error))?;
+    fn wait_until_closed(&self) -> Result<(), StateError> {
+        let file =
+            File::open(self.dir.join("db")).map_err(|error| tree_io_error("closed", &error))?;
         for _ in 0..CLOSE_TRIES {
             match file.try_lock() {
                 // Closing the file would leave the lock with a child process that is just starting.
-                Ok(()) => return file.unlock().map_err(|error| failure("closed", &error)),
+                Ok(()) => return file.unlock().map_err(|error| tree_io_error("closed", &error)),
                 Err(TryLockError::WouldBlock) => std::thread::sleep(CLOSE_PAUSE),
-                Err(TryLockError::Error(error)) => return Err(failure("closed", &error)),
+                Err(TryLockError::Error(error)) => return Err(tree_io_error("closed", &error)),
             }
         }
-        Err(failure("closed", &"it stays in use"))
+        Err(tree_io_error("closed", &"it stays in use"))
     }
 
-    fn read(&self, db: &Db) -> Result<Raw, StateError> {
-        let mut raw = Raw::default();
-        if let Some(bytes) = db.get(META).map_err(|error| failure("read", &error))? {
-            raw.meta = Some(decode_meta(&bytes).map_err(|error| damaged(&error))?);
+    fn read_state(&self, db: &Db) -> Result<UnverifiedState, StateError> {
+        let mut state = UnverifiedState::default();
+        if let Some(bytes) = db.get(META_KEY).map_err(|error| tree_io_error("read", &error))? {
+            state.meta = Some(decode_meta(&bytes).map_err(|error| tree_damaged_error(&error))?);
         }
-        read_records(db, ENTRY, |name, bytes| {
-            let entry =
-                Arc::new(wire::decode_entry(bytes, &self.cipher).map_err(|error| damaged(&error))?);
+        read_records(db, ENTRY_PREFIX, |name, bytes| {
+            let entry = Arc::new(
+                wire::decode_entry(bytes, &self.cipher)
+                    .map_err(|error| tree_damaged_error(&error))?,
+            );
             if entry.key.as_bytes() != name {
                 return Err(StateError::Damaged(format!(
                     "{} lies in the place of another key",
                     entry.key
                 )));
             }
-            raw.entries.insert(entry.key.clone(), entry);
+            state.entries.insert(entry.key.clone(), entry);
             Ok(())
         })?;
-        read_records(db, EVENT, |_, bytes| {
-            raw.events
-                .push(wire::decode_event(bytes, &self.cipher).map_err(|error| damaged(&error))?);
+        read_records(db, EVENT_PREFIX, |_, bytes| {
+            state.events.push(
+                wire::decode_event(bytes, &self.cipher)
+                    .map_err(|error| tree_damaged_error(&error))?,
+            );
             Ok(())
         })?;
-        Ok(raw)
+        Ok(state)
     }
 
-    fn write(&self, db: &Db, save: &Save) -> Result<(), StateError> {
-        let mut writer = Writer { db, rows: 0, bytes: 0 };
+    fn write_update(&self, db: &Db, save: &StateUpdate) -> Result<(), StateError> {
+        let mut writer = RowWriter { db, rows: 0, bytes: 0 };
         for change in &save.changes {
-            let rows = change.old.as_ref().map_or(0, |old| row_count(wire::entry_frame_len(old)));
+            let old_rows =
+                change.old.as_ref().map_or(0, |old| row_count(wire::entry_frame_len(old)));
             match (&change.new, &change.old) {
                 (Some(new), _) => {
                     let frame = wire::encode_entry(new, &self.cipher)
-                        .map_err(|error| failure("encrypted", &error))?;
-                    writer.put(ENTRY, new.key.as_bytes(), &frame, rows)?;
+                        .map_err(|error| tree_io_error("encrypted", &error))?;
+                    writer.put_record(ENTRY_PREFIX, new.key.as_bytes(), &frame, old_rows)?;
                 }
-                (None, Some(old)) => writer.put(ENTRY, old.key.as_bytes(), &[], rows)?,
+                (None, Some(old)) => {
+                    writer.put_record(ENTRY_PREFIX, old.key.as_bytes(), &[], old_rows)?
+                }
                 (None, None) => {}
             }
         }
-        for (event, nth, of) in places(&save.events) {
+        for (event, index, count) in number_within_revisions(&save.events) {
             if event.revision > save.meta.floor {
-                let frame = wire::encode_event(event, nth, of, &self.cipher)
-                    .map_err(|error| failure("encrypted", &error))?;
-                writer.put(EVENT, &event_name(event.revision, nth), &frame, 0)?;
+                let frame = wire::encode_event(event, index, count, &self.cipher)
+                    .map_err(|error| tree_io_error("encrypted", &error))?;
+                writer.put_record(EVENT_PREFIX, &event_name(event.revision, index), &frame, 0)?;
             }
         }
         // Events that left the history window since the last save.
-        let past = row(EVENT, &event_name(Revision(save.meta.floor.0 + 1), 0), 0);
-        for key in db.range(vec![EVENT]..past).keys() {
-            writer.set(&key.map_err(|error| failure("read", &error))?, None)?;
+        let first_kept_key =
+            row_key(EVENT_PREFIX, &event_name(Revision(save.meta.floor.0 + 1), 0), 0);
+        for key in db.range(vec![EVENT_PREFIX]..first_kept_key).keys() {
+            writer.set_row(&key.map_err(|error| tree_io_error("read", &error))?, None)?;
         }
-        writer.set(META, Some(&encode_meta(&save.meta)))?;
+        writer.set_row(META_KEY, Some(&encode_meta(&save.meta)))?;
         writer.flush()
     }
 }
 
 impl StateStore for TreeState {
-    fn load(&mut self) -> Result<Raw, StateError> {
-        let marker = self.marker();
+    fn load(&mut self) -> Result<UnverifiedState, StateError> {
+        let marker = self.busy_marker_path();
         if marker.exists() {
             return Err(StateError::Damaged("it was in use when the last run ended".into()));
         }
         if !self.dir.exists() {
-            return Ok(Raw::default());
+            return Ok(UnverifiedState::default());
         }
-        if !checksums::verify(&self.dir, &self.sums()).map_err(|error| failure("read", &error))? {
+        if !checksums::verify_checksums(&self.dir, &self.checksums_path())
+            .map_err(|error| tree_io_error("read", &error))?
+        {
             return Err(StateError::Damaged("its files do not match their checksums".into()));
         }
         // After a crash of the process the marker remains; after a power cut
         // the files do not match their checksums. So the marker needs no sync.
-        std::fs::write(&marker, b"").map_err(|error| failure("opened", &error))?;
-        let raw = self.with(|db| self.read(db))?;
-        remove(&marker)?;
-        Ok(raw)
+        std::fs::write(&marker, b"").map_err(|error| tree_io_error("opened", &error))?;
+        let state = self.with_open_tree(|db| self.read_state(db))?;
+        remove_file_if_exists(&marker)?;
+        Ok(state)
     }
 
-    fn save(&mut self, save: &Save) -> Result<(), StateError> {
-        let marker = self.marker();
-        write_durably(&marker, b"").map_err(|error| failure("opened", &error))?;
-        self.with(|db| self.write(db, save))?;
-        remove(&marker)
+    fn save(&mut self, save: &StateUpdate) -> Result<(), StateError> {
+        let marker = self.busy_marker_path();
+        write_durably(&marker, b"").map_err(|error| tree_io_error("opened", &error))?;
+        self.with_open_tree(|db| self.write_update(db, save))?;
+        remove_file_if_exists(&marker)
     }
 
-    fn wipe(&mut self) -> Result<(), StateError> {
-        skiff_files::remove_tree(&self.dir).map_err(|error| failure("removed", &error))?;
-        remove(&self.sums())?;
-        remove(&self.marker())
+    fn delete_all(&mut self) -> Result<(), StateError> {
+        skiff_files::remove_tree(&self.dir).map_err(|error| tree_io_error("removed", &error))?;
+        remove_file_if_exists(&self.checksums_path())?;
+        remove_file_if_exists(&self.busy_marker_path())
     }
 
-    fn bytes(&self) -> u64 {
-        let files = checksums::files(&self.dir).unwrap_or_default();
-        let found = files.iter().filter_map(|file| file.metadata().ok());
+    fn size_bytes(&self) -> u64 {
+        let files = checksums::list_files_recursively(&self.dir).unwrap_or_default();
+        let metadata = files.iter().filter_map(|file| file.metadata().ok());
         // Holes count too: the checksums read them.
-        found.map(|file| file.len().max(file.blocks() * 512)).sum()
+        metadata.map(|file| file.len().max(file.blocks() * 512)).sum()
     }
 }
 
 /// Writes rows, no faster than the disk takes them.
-struct Writer<'a> {
+struct RowWriter<'a> {
     db: &'a Db,
     /// Rows since the last flush, and their size.
     rows: usize,
     bytes: usize,
 }
 
-impl Writer<'_> {
+impl RowWriter<'_> {
     /// Replaces a record of `old_rows` rows; an empty record deletes it.
-    fn put(
+    fn put_record(
         &mut self,
         kind: u8,
         name: &[u8],
@@ -255,26 +272,27 @@ impl Writer<'_> {
     ) -> Result<(), StateError> {
         let mut chunks = record.chunks(ROW_BYTES);
         for number in 0..row_count(record.len()).max(old_rows) {
-            self.set(&row(kind, name, number), chunks.next())?;
+            self.set_row(&row_key(kind, name, number), chunks.next())?;
         }
         Ok(())
     }
 
     /// Replaces or removes a row.
-    fn set(&mut self, key: &[u8], value: Option<&[u8]>) -> Result<(), StateError> {
+    fn set_row(&mut self, key: &[u8], value: Option<&[u8]>) -> Result<(), StateError> {
         let replaced = match value {
             Some(value) => self.db.insert(key, value),
             None => self.db.remove(key),
         };
-        let old = replaced.map_err(|error| failure("written", &error))?.unwrap_or_default();
+        let old = replaced.map_err(|error| tree_io_error("written", &error))?.unwrap_or_default();
         self.rows += 1;
         self.bytes += value.unwrap_or_default().len().max(old.len());
         if self.rows < FLUSH_ROWS && self.bytes < FLUSH_BYTES { Ok(()) } else { self.flush() }
     }
 
     fn flush(&mut self) -> Result<(), StateError> {
-        (self.rows, self.bytes) = (0, 0);
-        self.db.flush().map(drop).map_err(|error| failure("flushed", &error))
+        self.rows = 0;
+        self.bytes = 0;
+        self.db.flush().map(drop).map_err(|error| tree_io_error("flushed", &error))
     }
 }
 
@@ -282,35 +300,39 @@ impl Writer<'_> {
 fn read_records(
     db: &Db,
     kind: u8,
-    mut each: impl FnMut(&[u8], &[u8]) -> Result<(), StateError>,
+    mut on_record: impl FnMut(&[u8], &[u8]) -> Result<(), StateError>,
 ) -> Result<(), StateError> {
     let mut name = Vec::new();
     let mut record = Vec::new();
     for pair in db.scan_prefix([kind]) {
-        let (key, chunk) = pair.map_err(|error| failure("read", &error))?;
-        let (body, number) =
-            key[1..].split_last_chunk::<4>().ok_or_else(|| damaged(&WireError::Length))?;
+        let (key, chunk) = pair.map_err(|error| tree_io_error("read", &error))?;
+        let (body, number) = key[1..]
+            .split_last_chunk::<4>()
+            .ok_or_else(|| tree_damaged_error(&WireError::Length))?;
         if u32::from_be_bytes(*number) == 0 {
             if !record.is_empty() {
-                each(&name, &record)?;
+                on_record(&name, &record)?;
             }
-            name =
-                if kind == ENTRY { body.strip_suffix(&[0]).unwrap_or(body) } else { body }.to_vec();
+            // A new record begins. Only an entry's name is followed by a zero byte.
+            name = match body.strip_suffix(&[0]) {
+                Some(entry_name) if kind == ENTRY_PREFIX => entry_name.to_vec(),
+                _ => body.to_vec(),
+            };
             record.clear();
         }
         record.extend_from_slice(&chunk);
     }
-    if record.is_empty() { Ok(()) } else { each(&name, &record) }
+    if record.is_empty() { Ok(()) } else { on_record(&name, &record) }
 }
 
 /// Returns the key of a row. A zero byte ends the name, so that no name is a
 /// prefix of another row's key. Names with text have no zero bytes, and names
 /// of events have a fixed length.
-fn row(kind: u8, name: &[u8], number: u32) -> Vec<u8> {
+fn row_key(kind: u8, name: &[u8], number: u32) -> Vec<u8> {
     let mut key = Vec::with_capacity(1 + name.len() + 5);
     key.push(kind);
     key.extend_from_slice(name);
-    if kind == ENTRY {
+    if kind == ENTRY_PREFIX {
         key.push(0);
     }
     key.extend_from_slice(&number.to_be_bytes());
@@ -321,33 +343,35 @@ fn row_count(frame_len: usize) -> u32 {
     frame_len.div_ceil(ROW_BYTES) as u32
 }
 
-fn event_name(revision: Revision, nth: u32) -> [u8; 12] {
+fn event_name(revision: Revision, index: u32) -> [u8; 12] {
     let mut name = [0; 12];
     name[..8].copy_from_slice(&revision.0.to_be_bytes());
-    name[8..].copy_from_slice(&nth.to_be_bytes());
+    name[8..].copy_from_slice(&index.to_be_bytes());
     name
 }
 
 /// Each event with its place among those of its revision, and their number.
-pub(super) fn places(events: &[Arc<Event>]) -> impl Iterator<Item = (&Arc<Event>, u32, u32)> {
-    events.chunk_by(|a, b| a.revision == b.revision).flat_map(|same| {
-        let of = same.len() as u32;
-        same.iter().zip(0..).map(move |(event, nth)| (event, nth, of))
+pub(super) fn number_within_revisions(
+    events: &[Arc<Event>],
+) -> impl Iterator<Item = (&Arc<Event>, u32, u32)> {
+    events.chunk_by(|a, b| a.revision == b.revision).flat_map(|same_revision| {
+        let count = same_revision.len() as u32;
+        same_revision.iter().zip(0..).map(move |(event, index)| (event, index, count))
     })
 }
 
-fn remove(path: &Path) -> Result<(), StateError> {
+fn remove_file_if_exists(path: &Path) -> Result<(), StateError> {
     match std::fs::remove_file(path) {
-        Err(error) if error.kind() != ErrorKind::NotFound => Err(failure("removed", &error)),
+        Err(error) if error.kind() != ErrorKind::NotFound => Err(tree_io_error("removed", &error)),
         _ => Ok(()),
     }
 }
 
-fn failure(doing: &'static str, error: &dyn std::fmt::Display) -> StateError {
+fn tree_io_error(doing: &'static str, error: &dyn std::fmt::Display) -> StateError {
     StateError::Io { doing, reason: error.to_string() }
 }
 
-fn damaged(error: &WireError) -> StateError {
+fn tree_damaged_error(error: &WireError) -> StateError {
     StateError::Damaged(error.to_string())
 }
 
@@ -363,20 +387,22 @@ mod tests {
         let cipher = Arc::new(Cipher::new(&[1; 32]).unwrap());
         let state = |name| TreeState::new(&dir.path().join(name), cipher.clone());
         let fill = |db: &Db| {
-            let mut writer = Writer { db, rows: 0, bytes: 0 };
-            writer.put(ENTRY, b"large", &vec![1; 4 * SEGMENT_BYTES], 0)?;
+            let mut writer = RowWriter { db, rows: 0, bytes: 0 };
+            writer.put_record(ENTRY_PREFIX, b"large", &vec![1; 4 * SEGMENT_BYTES], 0)?;
             writer.flush()
         };
         let failing = state("failing");
         let other = state("other");
         let (done_tx, done_rx) = std::sync::mpsc::channel();
         std::thread::spawn(move || {
-            let failed = failing.with(|db| {
+            let failed = failing.with_open_tree(|db| {
                 // As on a full disk, `sled` cannot create the file of a large page.
                 std::fs::remove_dir(failing.dir.join("blobs")).unwrap();
                 fill(db)
             });
-            done_tx.send((failed, failing.with(fill), other.with(fill))).unwrap();
+            done_tx
+                .send((failed, failing.with_open_tree(fill), other.with_open_tree(fill)))
+                .unwrap();
         });
         let (failed, again, other) = done_rx.recv_timeout(scaled(Duration::from_secs(60))).unwrap();
         assert!(matches!(failed, Err(StateError::Io { doing: "written", .. })), "{failed:?}");

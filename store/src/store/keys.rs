@@ -16,7 +16,7 @@ use crate::messages::request::Request;
 use crate::types::StoreError;
 
 /// The place of a store's ciphertext.
-pub(super) enum Medium {
+pub(super) enum StorageBackend {
     Memory,
     Disk(PathBuf),
     Etcd(Writer),
@@ -25,18 +25,18 @@ pub(super) enum Medium {
 impl Store {
     /// The [`key_id`](crate::key_id) of the key that encrypts.
     pub fn key_id(&self) -> String {
-        self.inner.cipher.id()
+        self.inner.cipher.current_key_id()
     }
 
     /// Lets this member decrypt values under `key`.
     pub fn add_key(&self, key: &[u8; 32]) -> Result<(), StoreError> {
-        self.inner.cipher.add(key, false).map_err(unusable)
+        self.inner.cipher.add_key(key, false).map_err(encryption_to_store_error)
     }
 
     /// Encrypts with `key` from now on. Waits for commits under the former key.
     pub async fn use_key(&self, key: &[u8; 32]) -> Result<(), StoreError> {
-        let _alone = self.inner.encrypting.write().await;
-        self.inner.cipher.add(key, true).map_err(unusable)
+        let _exclusive_guard = self.inner.key_change_lock.write().await;
+        self.inner.cipher.add_key(key, true).map_err(encryption_to_store_error)
     }
 
     /// Replaces this member's files, or the live values in etcd, by ones under the current key.
@@ -44,20 +44,23 @@ impl Store {
     pub async fn reencrypt(&self) -> Result<(), StoreError> {
         // The last writes under a former key must be applied.
         let snapshot = self.snapshot_latest().await?;
-        let dir = match &self.inner.medium {
-            Medium::Memory => return Ok(()),
-            Medium::Etcd(writer) => return writer.reencrypt(&snapshot).await,
-            Medium::Disk(dir) => dir.clone(),
+        let dir = match &self.inner.backend {
+            StorageBackend::Memory => return Ok(()),
+            StorageBackend::Etcd(writer) => return writer.reencrypt(&snapshot).await,
+            StorageBackend::Disk(dir) => dir.clone(),
         };
-        // No time-out: the work grows with the state.
-        self.exchange(|reply| Request::Rewrite { reply }).await?;
+
+        // Let the driver rewrite the files. There is no timeout, because a large store takes long.
+        self.send_request(|reply| Request::Rewrite { reply }).await?;
+
+        // Record in the file `FORMAT` that the directory now uses the current key.
         let cipher = self.inner.cipher.clone();
-        let written = tokio::task::spawn_blocking(move || disk::write_format(&dir, &cipher)).await;
-        let written = written.map_err(|_| StoreError::Closed)?;
-        written.map_err(|error| StoreError::Disk(format!("FORMAT cannot be written: {error}")))
+        let write_task = tokio::task::spawn_blocking(move || disk::write_format(&dir, &cipher));
+        let written = write_task.await.map_err(|_| StoreError::Closed)?;
+        written.map_err(|error| StoreError::Disk(format!("cannot write the file FORMAT: {error}")))
     }
 }
 
-pub(super) fn unusable(error: EncryptionError) -> StoreError {
+pub(super) fn encryption_to_store_error(error: EncryptionError) -> StoreError {
     StoreError::Invalid(error.to_string())
 }

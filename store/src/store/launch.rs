@@ -1,7 +1,7 @@
 //! Starts the driver's thread, and reports its end.
 
 use std::fs::File;
-use std::path::Path;
+use std::path::PathBuf;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -12,39 +12,39 @@ use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot};
 
-use super::keys::{Medium, unusable};
-use super::validate::Limits;
-use super::{Inner, Store};
+use super::keys::{StorageBackend, encryption_to_store_error};
+use super::validate::TxnLimits;
+use super::{Store, StoreInner};
 use crate::checkpointer::{self, MemoryCheckpointer};
 use crate::core::timing::DEFAULT_ELECTION_TIMEOUT;
 use crate::core::{Core, CoreParts, TICK};
 use crate::disk::{self, StoreConfig};
-use crate::driver::{Driver, Parts};
+use crate::driver::{Driver, DriverExit, DriverParts};
 use crate::encryption::Cipher;
 use crate::log::engine::write_durably;
 use crate::log::memory::MemoryLog;
-use crate::log::{FIRST, LogStore};
+use crate::log::{FIRST_POSITION, LogStore};
 use crate::members::{Contact, Members};
-use crate::messages::request::{QUEUE, Request};
+use crate::messages::request::{QUEUE_CAPACITY, Request};
 use crate::peers::stream::Streams;
-use crate::peers::{Alone, Transport};
+use crate::peers::{NoPeersTransport, Transport};
 use crate::state_machine::StateMachine;
 use crate::types::{Revision, StoreError};
 use crate::view::history::History;
 use crate::view::{Applied, Shared, View};
 
-fn in_memory(
+fn empty_parts_in_memory(
     member: u64,
     members: Members,
     config: &StoreConfig,
-) -> Result<Parts<MemoryLog>, StoreError> {
+) -> Result<DriverParts<MemoryLog>, StoreError> {
     let mut log = MemoryLog::default();
     log.initialize(&members).map_err(|error| StoreError::Disk(error.to_string()))?;
-    Ok(Parts {
+    Ok(DriverParts {
         member,
         log,
         machine: StateMachine::default(),
-        applied: Applied { position: FIRST, members: Arc::new(members) },
+        applied: Applied { position: FIRST_POSITION, members: Arc::new(members) },
         history: History::new(Revision(0), config.history_window, config.history_bytes),
         checkpointer: Box::new(|_, _| Ok(Box::new(MemoryCheckpointer))),
         kept_log_bytes: checkpointer::MEMORY_KEPT_BYTES,
@@ -53,10 +53,10 @@ fn in_memory(
 }
 
 /// Settings of a store that do not depend on its files.
-pub(super) struct Launch {
+pub(super) struct LaunchSettings {
     pub(super) cipher: Arc<Cipher>,
-    pub(super) medium: Medium,
-    pub(super) limits: Limits,
+    pub(super) backend: StorageBackend,
+    pub(super) limits: TxnLimits,
     pub(super) request_timeout: Duration,
     pub(super) election_timeout: Duration,
     /// Address and name of this member.
@@ -66,48 +66,50 @@ pub(super) struct Launch {
     pub(super) streams: Option<Arc<Streams>>,
 }
 
-impl Launch {
+impl LaunchSettings {
     pub(super) fn new(
         encryption_key: &[u8; 32],
         max_txn_bytes: usize,
         request_timeout: Duration,
     ) -> Result<Self, StoreError> {
-        let cipher = Cipher::new(encryption_key).map_err(unusable)?;
+        let cipher = Cipher::new(encryption_key).map_err(encryption_to_store_error)?;
         Ok(Self {
             cipher: Arc::new(cipher),
-            medium: Medium::Memory,
-            limits: Limits { txn_bytes: max_txn_bytes },
+            backend: StorageBackend::Memory,
+            limits: TxnLimits { txn_bytes: max_txn_bytes },
             request_timeout,
             election_timeout: DEFAULT_ELECTION_TIMEOUT,
             contact: None,
-            transport: Arc::new(Alone),
+            transport: Arc::new(NoPeersTransport),
             streams: None,
         })
     }
 
     /// Adds keys for decryption.
-    pub(super) fn with_keys(self, keys: &[[u8; 32]]) -> Result<Self, StoreError> {
-        keys.iter().try_for_each(|key| self.cipher.add(key, false)).map_err(unusable)?;
+    pub(super) fn with_decryption_keys(self, keys: &[[u8; 32]]) -> Result<Self, StoreError> {
+        for key in keys {
+            self.cipher.add_key(key, false).map_err(encryption_to_store_error)?;
+        }
         Ok(self)
     }
 
     /// Creates the handle of a store that runs in `thread`, or in a task that
     /// ends when `requests_tx` is dropped.
-    pub(super) fn store(
+    pub(super) fn into_store(
         self,
         shared: Arc<Shared>,
         requests_tx: mpsc::Sender<Request>,
         thread: Option<JoinHandle<()>>,
     ) -> Store {
-        let Self { cipher, medium, limits, request_timeout, streams, .. } = self;
+        let Self { cipher, backend, limits, request_timeout, streams, .. } = self;
         let thread = Mutex::new(thread);
         Store {
-            inner: Arc::new(Inner {
+            inner: Arc::new(StoreInner {
                 shared,
                 cipher,
-                encrypting: Default::default(),
-                medium,
-                recovery: Mutex::default(),
+                key_change_lock: Default::default(),
+                backend,
+                recovery_source: Mutex::default(),
                 requests_tx,
                 limits,
                 request_timeout,
@@ -119,156 +121,197 @@ impl Launch {
 }
 
 /// A store that is starting. Boxed, or each crate that opens one would compile the Raft core.
-type Starting = Pin<Box<dyn Future<Output = Result<Store, StoreError>> + Send>>;
+type StartFuture = Pin<Box<dyn Future<Output = Result<Store, StoreError>> + Send>>;
 
 /// Starts a store in `config.dir`.
-pub(super) fn start_on_disk(launch: Launch, config: StoreConfig) -> Starting {
-    let cipher = launch.cipher.clone();
-    Box::pin(start(launch, move || disk::open(&config, cipher)))
+pub(super) fn start_on_disk(settings: LaunchSettings, config: StoreConfig) -> StartFuture {
+    let cipher = settings.cipher.clone();
+    Box::pin(spawn_driver(settings, move || disk::open(&config, cipher)))
 }
 
 /// Starts a `member` of a group without a disk.
 pub(super) fn start_in_memory(
-    launch: Launch,
+    settings: LaunchSettings,
     member: u64,
     members: Members,
     config: StoreConfig,
-) -> Starting {
-    Box::pin(start(launch, move || in_memory(member, members, &config)))
+) -> StartFuture {
+    Box::pin(spawn_driver(settings, move || empty_parts_in_memory(member, members, &config)))
 }
 
 /// Starts the driver's thread. The thread itself opens the files, because that
 /// waits for the disk.
-pub(super) async fn start<L: LogStore>(
-    launch: Launch,
-    open: impl FnOnce() -> Result<Parts<L>, StoreError> + Send + 'static,
+pub(super) async fn spawn_driver<L: LogStore>(
+    settings: LaunchSettings,
+    open: impl FnOnce() -> Result<DriverParts<L>, StoreError> + Send + 'static,
 ) -> Result<Store, StoreError> {
-    let (requests_tx, mut requests_rx) = mpsc::channel(QUEUE);
+    // Copy the settings that the thread needs.
+    let (requests_tx, requests_rx) = mpsc::channel(QUEUE_CAPACITY);
     let (ready_tx, ready_rx) = oneshot::channel();
-    let wiring = Wiring {
-        cipher: launch.cipher.clone(),
-        election_timeout: launch.election_timeout,
-        timeout_ticks: launch.request_timeout.as_millis().div_ceil(TICK.as_millis()) as u64,
-        contact: launch.contact.clone(),
-        transport: launch.transport.clone(),
-        incoming: requests_tx.downgrade(),
+    let driver_settings = DriverSettings {
+        cipher: settings.cipher.clone(),
+        election_timeout: settings.election_timeout,
+        timeout_ticks: settings.request_timeout.as_millis().div_ceil(TICK.as_millis()) as u64,
+        contact: settings.contact.clone(),
+        transport: settings.transport.clone(),
+        requests_tx: requests_tx.downgrade(),
     };
     let runtime = Handle::current();
-    let on_disk = match &launch.medium {
-        Medium::Disk(dir) => Some(dir.clone()).zip(launch.streams.clone()),
-        Medium::Memory | Medium::Etcd(_) => None,
+    let marker = ReplacedMarker::for_store(&settings);
+
+    // Start the thread. It opens the store, and then serves requests until the store stops.
+    let thread_main = move || match start_driver(open, driver_settings) {
+        Ok(started) => run_until_stopped(started, ready_tx, requests_rx, &runtime, marker),
+        Err(error) => {
+            let _ = ready_tx.send(Err(error));
+        }
     };
-    let thread = std::thread::Builder::new()
-        .name("skiff-store".into())
-        .spawn(move || match prepare(open, wiring) {
-            Ok(Prepared { mut driver, shared, lock }) => {
-                // Declared after the driver, so that a panic is reported before
-                // the driver drops its clients' reply channels.
-                let end = End(shared.clone());
-                // If the caller has stopped waiting, the store closes at once.
-                let _ = ready_tx.send(Ok(shared));
-                let (result, closer) = driver.run(&mut requests_rx, &runtime);
-                if let Some((peer, (dir, streams))) = driver.outdated_by().zip(on_disk) {
-                    mark_replaced(&dir, &streams.address(peer).unwrap_or_default());
-                }
-                end.note(&result);
-                drop(driver);
-                drop(lock);
-                drop(requests_rx);
-                if let Some(closer) = closer {
-                    // Sending fails if the caller of close has stopped waiting.
-                    let _ = closer.send(result);
-                }
-            }
-            Err(error) => {
-                let _ = ready_tx.send(Err(error));
-            }
-        })
-        .map_err(|error| {
-            StoreError::Unavailable(format!("cannot start the store's thread: {error}"))
-        })?;
-    let shared = ready_rx
-        .await
-        .unwrap_or_else(|_| Err(StoreError::Disk("the store did not survive its start".into())))?;
-    Ok(launch.store(shared, requests_tx, Some(thread)))
+    let builder = std::thread::Builder::new().name("skiff-store".into());
+    let thread = builder.spawn(thread_main).map_err(|error| {
+        StoreError::Unavailable(format!("cannot start the store's thread: {error}"))
+    })?;
+
+    // Wait until the store is open. The channel closes without a result if the thread panics.
+    let Ok(opened) = ready_rx.await else {
+        return Err(StoreError::Disk("the store's thread panicked while it was starting".into()));
+    };
+    let shared = opened?;
+    Ok(settings.into_store(shared, requests_tx, Some(thread)))
 }
 
-/// Saves the address of a peer that has shown the store to be outdated. A master does not start
-/// beside this file: it would serve the old state again until a peer reaches it.
-fn mark_replaced(dir: &Path, peer: &str) {
-    let file = dir.join("REPLACED");
-    if let Err(error) = write_durably(&file, peer.as_bytes()) {
-        tracing::error!(%error, "cannot write {}; keep this master stopped", file.display());
+/// Reports that the store is ready, serves requests until the driver stops, and then cleans up.
+fn run_until_stopped<L: LogStore>(
+    started: StartedDriver<L>,
+    ready_tx: oneshot::Sender<Result<Arc<Shared>, StoreError>>,
+    mut requests_rx: mpsc::Receiver<Request>,
+    runtime: &Handle,
+    marker: Option<ReplacedMarker>,
+) {
+    // The reporter is declared after the driver, so a panic drops the reporter first. The panic
+    // is then published before the driver drops the reply channels of its clients.
+    let StartedDriver { mut driver, shared, lock } = started;
+    let stop_reporter = StopReporter(shared.clone());
+
+    // Serve requests. If the caller has stopped waiting for the store, it closes immediately.
+    let _ = ready_tx.send(Ok(shared));
+    let DriverExit { result, close_reply } = driver.run(&mut requests_rx, runtime);
+
+    // Record why the driver has stopped.
+    if let (Some(peer), Some(marker)) = (driver.outdated_by(), marker) {
+        marker.write_peer_address(peer);
+    }
+    stop_reporter.report_result(&result);
+
+    // Close the files before the directory is unlocked, and answer the close request last.
+    drop(driver);
+    drop(lock);
+    drop(requests_rx);
+    if let Some(close_reply) = close_reply {
+        // Sending fails only if the caller of `close` has stopped waiting.
+        let _ = close_reply.send(result);
+    }
+}
+
+/// Writes the file `REPLACED`, which marks a store as an outdated copy. A master refuses to start
+/// while this file exists, because it would serve the old state until a peer contacts it.
+struct ReplacedMarker {
+    dir: PathBuf,
+    streams: Arc<Streams>,
+}
+
+impl ReplacedMarker {
+    /// Returns `None` unless the store is on disk and has peers.
+    fn for_store(settings: &LaunchSettings) -> Option<Self> {
+        let StorageBackend::Disk(dir) = &settings.backend else { return None };
+        let streams = settings.streams.clone()?;
+        Some(Self { dir: dir.clone(), streams })
+    }
+
+    /// Writes the file with the address of the peer that has proved the store to be outdated.
+    fn write_peer_address(&self, peer: u64) {
+        let address = self.streams.address(peer).unwrap_or_default();
+        let file = self.dir.join("REPLACED");
+        if let Err(error) = write_durably(&file, address.as_bytes()) {
+            tracing::error!(
+                %error,
+                "cannot write {}; keep this master stopped, because its store is outdated",
+                file.display()
+            );
+        }
     }
 }
 
 /// Settings for the driver's thread.
-struct Wiring {
+struct DriverSettings {
     cipher: Arc<Cipher>,
     election_timeout: Duration,
     timeout_ticks: u64,
     contact: Option<Contact>,
     transport: Arc<dyn Transport>,
-    incoming: mpsc::WeakSender<Request>,
+    requests_tx: mpsc::WeakSender<Request>,
 }
 
 /// A started driver. A group of one has a leader.
-struct Prepared<L: LogStore> {
+struct StartedDriver<L: LogStore> {
     driver: Driver<L>,
     shared: Arc<Shared>,
     lock: Option<File>,
 }
 
-fn prepare<L: LogStore>(
-    open: impl FnOnce() -> Result<Parts<L>, StoreError>,
-    wiring: Wiring,
-) -> Result<Prepared<L>, StoreError> {
-    let Parts { member, log, machine, applied, history, checkpointer, kept_log_bytes, lock } =
+fn start_driver<L: LogStore>(
+    open: impl FnOnce() -> Result<DriverParts<L>, StoreError>,
+    settings: DriverSettings,
+) -> Result<StartedDriver<L>, StoreError> {
+    let DriverParts { member, log, machine, applied, history, checkpointer, kept_log_bytes, lock } =
         open()?;
     let shared = Arc::new(Shared::new(View::new(&machine, applied.clone(), history)));
     shared.counters.member.store(member, Ordering::Relaxed);
     shared.counters.loaded_index.store(applied.position.index, Ordering::Relaxed);
+
+    // Create the core, which makes all decisions.
     let core = Core::new(CoreParts {
         member,
         run: rand::random(),
         seed: rand::random(),
-        election_timeout: wiring.election_timeout,
-        timeout_ticks: wiring.timeout_ticks,
-        contact: wiring.contact,
+        election_timeout: settings.election_timeout,
+        timeout_ticks: settings.timeout_ticks,
+        contact: settings.contact,
         log,
         machine,
         applied,
-        checkpointer: checkpointer(shared.clone(), wiring.incoming.clone())?,
+        checkpointer: checkpointer(shared.clone(), settings.requests_tx.clone())?,
         kept_log_bytes,
-        cipher: wiring.cipher,
+        cipher: settings.cipher,
         shared: shared.clone(),
     })?;
-    wiring.transport.begin(member, wiring.incoming);
-    let mut driver = Driver::new(core, shared.clone(), wiring.transport);
+
+    // Connect to the other members, and apply the part of the log that was not saved as state.
+    settings.transport.start(member, settings.requests_tx);
+    let mut driver = Driver::new(core, shared.clone(), settings.transport);
     driver.start()?;
-    Ok(Prepared { driver, shared, lock })
+    Ok(StartedDriver { driver, shared, lock })
 }
 
 /// Reports the reason for the driver's end, even after a panic.
-struct End(Arc<Shared>);
+struct StopReporter(Arc<Shared>);
 
-impl End {
-    fn note(&self, result: &Result<(), StoreError>) {
-        let end = match result {
+impl StopReporter {
+    fn report_result(&self, result: &Result<(), StoreError>) {
+        let reason = match result {
             Ok(()) => StoreError::Closed,
             Err(error) => {
                 tracing::error!(%error, "the store has failed");
                 error.clone()
             }
         };
-        self.0.end(end);
+        self.0.set_stop_reason(reason);
     }
 }
 
-impl Drop for End {
+impl Drop for StopReporter {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            self.note(&Err(StoreError::Disk("the store's driver panicked".into())));
+            self.report_result(&Err(StoreError::Disk("the store's driver panicked".into())));
         }
     }
 }

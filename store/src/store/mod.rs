@@ -26,35 +26,35 @@ use crate::disk::recovery::RecoverySource;
 use crate::encryption::Cipher;
 use crate::etcd::{self, EtcdConfig};
 use crate::members::{Change, Members};
-use crate::messages::request::{QUEUE, Reply, Request};
+use crate::messages::request::{QUEUE_CAPACITY, Reply, Request};
 use crate::peers::memory::MemoryNetwork;
 use crate::peers::stream::{PeerError, Streams};
 use crate::stats::{MemberStatus, SlowSync, Stats};
 use crate::types::{Committed, KeyRange, Leadership, Revision, StoreError, Txn, Write};
 use crate::view::ages::Ages;
 use crate::view::watch::Watch;
-use crate::view::{Shared, Snapshot, unpin_in_time};
+use crate::view::{Shared, Snapshot, drop_pins_as_they_expire};
 use crate::wire;
-use keys::{Medium, unusable};
-use launch::{Launch, start_in_memory, start_on_disk};
-use validate::{Limits, validate};
+use keys::{StorageBackend, encryption_to_store_error};
+use launch::{LaunchSettings, start_in_memory, start_on_disk};
+use validate::{TxnLimits, validate_txn};
 
 /// A revisioned key-value store. Clones share one store, which closes on
 /// request or when the last clone is dropped.
 #[derive(Clone)]
 pub struct Store {
-    inner: Arc<Inner>,
+    inner: Arc<StoreInner>,
 }
 
-struct Inner {
+struct StoreInner {
     shared: Arc<Shared>,
     cipher: Arc<Cipher>,
     /// Shared by commits of encrypted values, so that a change of key can wait for them.
-    encrypting: RwLock<()>,
-    medium: Medium,
-    recovery: Mutex<Option<Arc<RecoverySource>>>,
+    key_change_lock: RwLock<()>,
+    backend: StorageBackend,
+    recovery_source: Mutex<Option<Arc<RecoverySource>>>,
     requests_tx: mpsc::Sender<Request>,
-    limits: Limits,
+    limits: TxnLimits,
     request_timeout: Duration,
     streams: Option<Arc<Streams>>,
     /// Thread of the driver, until it is joined.
@@ -83,16 +83,18 @@ impl Store {
         other_keys: &[[u8; 32]],
         election_timeout: Duration,
     ) -> Result<Self, StoreError> {
-        let mut launch = launch(&config)?.with_keys(other_keys)?;
-        launch.election_timeout = election_timeout.max(DEFAULT_ELECTION_TIMEOUT);
-        launch.medium = Medium::Disk(config.dir.clone());
+        let mut settings = launch_settings(&config)?.with_decryption_keys(other_keys)?;
+        settings.election_timeout = election_timeout.max(DEFAULT_ELECTION_TIMEOUT);
+        settings.backend = StorageBackend::Disk(config.dir.clone());
+
+        // A store with peers talks to them over network streams.
         if let Some(peers) = config.peers.clone() {
-            launch.contact = Some(peers.contact.clone());
-            let streams = Arc::new(Streams::new(peers, launch.election_timeout));
-            launch.streams = Some(streams.clone());
-            launch.transport = streams;
+            settings.contact = Some(peers.contact.clone());
+            let streams = Arc::new(Streams::new(peers, settings.election_timeout));
+            settings.streams = Some(streams.clone());
+            settings.transport = streams;
         }
-        start_on_disk(launch, config).await
+        start_on_disk(settings, config).await
     }
 
     /// Opens a store on an external etcd cluster. When this returns, everything
@@ -114,20 +116,23 @@ impl Store {
         other_keys: &[[u8; 32]],
         reserve: bool,
     ) -> Result<Self, StoreError> {
-        let mut launch =
-            Launch::new(&config.encryption_key, config.max_txn_bytes, config.request_timeout)?
-                .with_keys(other_keys)?;
-        let (requests_tx, requests_rx) = mpsc::channel(QUEUE);
-        let writer = etcd::open(&config, reserve, launch.cipher.clone(), requests_rx).await?;
+        let mut settings = LaunchSettings::new(
+            &config.encryption_key,
+            config.max_txn_bytes,
+            config.request_timeout,
+        )?
+        .with_decryption_keys(other_keys)?;
+        let (requests_tx, requests_rx) = mpsc::channel(QUEUE_CAPACITY);
+        let writer = etcd::open(&config, reserve, settings.cipher.clone(), requests_rx).await?;
         let shared = writer.shared.clone();
-        launch.medium = Medium::Etcd(writer);
-        Ok(launch.store(shared, requests_tx, None))
+        settings.backend = StorageBackend::Etcd(writer);
+        Ok(settings.into_store(shared, requests_tx, None))
     }
 
     /// Creates a store in memory, for tests: the same code without a disk.
     pub async fn memory() -> Result<Self, StoreError> {
         let config = StoreConfig::new("", [0; 32]);
-        start_in_memory(launch(&config)?, 1, Members::single(1), config).await
+        start_in_memory(launch_settings(&config)?, 1, Members::with_single_voter(1), config).await
     }
 
     /// Creates a group of `size` stores in memory over `network`, for tests.
@@ -137,11 +142,11 @@ impl Store {
         let mut stores = Vec::new();
         for id in 1..=size {
             let config = StoreConfig::new("", [0; 32]);
-            let mut launch = launch(&config)?;
-            launch.transport = network.end(id);
+            let mut settings = launch_settings(&config)?;
+            settings.transport = network.transport_for(id);
             let members =
                 Members { voters: (1..=size).collect(), last_id: size, ..Members::default() };
-            stores.push(start_in_memory(launch, id, members, config).await?);
+            stores.push(start_in_memory(settings, id, members, config).await?);
         }
         Ok(stores)
     }
@@ -149,24 +154,30 @@ impl Store {
     /// Changes the group's members, through any member. Returns the id of the
     /// changed member.
     pub async fn change_members(&self, change: Change) -> Result<u64, StoreError> {
-        self.request(|reply| Request::Change { change, reply }).await
+        self.send_request_with_timeout(|reply| Request::Change { change, reply }).await
     }
 
     /// Transfers the leadership to another member, if this one leads and
     /// another can. Waits up to an election time-out for the new leader.
     pub async fn hand_over(&self) -> Result<(), StoreError> {
-        let mut leadership = self.leadership();
-        let term = leadership.borrow().term;
+        let mut leadership_rx = self.leadership();
+        let old_term = leadership_rx.borrow().term;
+
+        // Ask the driver to start the transfer.
         let (begun_tx, begun_rx) = oneshot::channel();
         let sent = self.inner.requests_tx.send(Request::HandOver { begun_tx }).await;
-        sent.map_err(|_| self.inner.shared.ended())?;
-        let transfer = async {
+        sent.map_err(|_| self.inner.shared.stop_reason())?;
+
+        // If a transfer has begun, wait for the new leader. A timeout is not an error, because
+        // after a failed transfer the other members elect a leader themselves.
+        let has_new_leader =
+            |leadership: &Leadership| leadership.term > old_term && leadership.leader.is_some();
+        let wait_for_new_leader = async {
             if begun_rx.await == Ok(true) {
-                let _ = leadership.wait_for(|now| now.term > term && now.leader.is_some()).await;
+                let _ = leadership_rx.wait_for(has_new_leader).await;
             }
         };
-        // After a failed transfer the others elect a leader by themselves.
-        let _ = timeout(self.election_timeout(), transfer).await;
+        let _ = timeout(self.election_timeout(), wait_for_new_leader).await;
         Ok(())
     }
 
@@ -189,7 +200,7 @@ impl Store {
         let leader = shared.leadership_tx.borrow().leader;
         let members = shared.view.read().applied.members.clone();
         let followers = shared.followers.lock();
-        let status = |id: &u64| {
+        let member_status = |id: &u64| {
             let follower = followers.iter().find(|follower| follower.id == *id);
             MemberStatus {
                 id: *id,
@@ -200,12 +211,12 @@ impl Store {
                 active: follower.map(|follower| follower.is_alive),
             }
         };
-        members.ids().iter().map(status).collect()
+        members.ids().iter().map(member_status).collect()
     }
 
     /// Whether the state is in etcd. Such a store has no members.
     pub fn is_etcd(&self) -> bool {
-        matches!(self.inner.medium, Medium::Etcd(_))
+        matches!(self.inner.backend, StorageBackend::Etcd(_))
     }
 
     /// Notifies of changes of [`Store::members`] through the log.
@@ -223,15 +234,22 @@ impl Store {
     /// durable and applied; on [`StoreError::Unavailable`] it may still take
     /// effect.
     pub async fn commit(&self, txn: Txn) -> Result<Committed, StoreError> {
-        validate(&txn, &self.inner.limits)?;
-        let is_secret = |write: &Write| matches!(write, Write::Put(_, draft) if draft.encrypted);
-        let _encrypting = match txn.writes.iter().any(is_secret) {
-            true => Some(self.inner.encrypting.read().await),
-            false => None,
+        validate_txn(&txn, &self.inner.limits)?;
+
+        // If the transaction has encrypted values, the key must not change until the commit ends.
+        let is_encrypted = |write: &Write| matches!(write, Write::Put(_, draft) if draft.encrypted);
+        let _key_guard = if txn.writes.iter().any(is_encrypted) {
+            Some(self.inner.key_change_lock.read().await)
+        } else {
+            None
         };
+
+        // Encode and encrypt the transaction here, on the caller's task.
         let txn = wire::encode_txn(&txn, &self.inner.cipher)
             .map_err(|error| StoreError::Invalid(error.to_string()))?;
-        self.request(|reply| Request::Commit { txn, reply }).await
+
+        // The driver answers after the transaction is committed and applied.
+        self.send_request_with_timeout(|reply| Request::Commit { txn, reply }).await
     }
 
     /// Returns the newest applied state. It includes all writes that this
@@ -252,7 +270,7 @@ impl Store {
     /// Like [`Store::snapshot_latest`], but a sole voter too waits for the write that is under
     /// way. So this hangs with the disk, as a health check needs.
     pub async fn snapshot_confirmed(&self) -> Result<Snapshot, StoreError> {
-        self.request(|reply| Request::Read { reply }).await
+        self.send_request_with_timeout(|reply| Request::Read { reply }).await
     }
 
     /// Returns the state at an earlier revision, if it is within the history
@@ -265,39 +283,50 @@ impl Store {
     /// list are consistent. Limits: 64 snapshots, ten minutes each.
     pub fn pin(&self, snapshot: &Snapshot) {
         let shared = &self.inner.shared;
-        if shared.pin(snapshot)
-            && let Ok(runtime) = Handle::try_current()
-        {
-            runtime.spawn(unpin_in_time(Arc::downgrade(shared)));
+        let is_first_pin = shared.pin_snapshot(snapshot);
+
+        // The first pin starts the task that drops the pins when they expire.
+        if is_first_pin && let Ok(runtime) = Handle::try_current() {
+            runtime.spawn(drop_pins_as_they_expire(Arc::downgrade(shared)));
         }
     }
 
     /// Returns a backup with all writes acknowledged before the call, as a file
     /// in pieces.
     pub async fn backup(&self) -> Result<Backup, StoreError> {
+        // Wait until this member has all acknowledged writes. Then take the snapshot and its
+        // digest under one lock, so that they match.
         self.snapshot_latest().await?;
         let (snapshot, digest) = {
             let view = self.inner.shared.view.read();
             (view.snapshot.clone(), view.digest)
         };
-        // The source comes last, so it knows the keys of any rotation that the snapshot records.
-        let cipher = Arc::new(self.inner.cipher.current());
-        let source = self.inner.recovery.lock().clone();
-        let id = cipher.id();
-        let recovery = tokio::task::spawn_blocking(move || source?(&id)).await;
-        Backup::new(&snapshot, digest, cipher, recovery.map_err(|_| StoreError::Closed)?)
-            .map_err(unusable)
+
+        // Ask the recovery source last, so that it knows the keys of every key rotation that the
+        // snapshot records.
+        let cipher = Arc::new(self.inner.cipher.with_current_key_only());
+        let recovery_source = self.inner.recovery_source.lock().clone();
+        let key_id = cipher.current_key_id();
+        let read_recovery_data = move || {
+            let source = recovery_source?;
+            source(&key_id)
+        };
+        let recovery_data = tokio::task::spawn_blocking(read_recovery_data)
+            .await
+            .map_err(|_| StoreError::Closed)?;
+
+        Backup::new(&snapshot, digest, cipher, recovery_data).map_err(encryption_to_store_error)
     }
 
     /// Lets later backups carry the data of `source`; see [`recovery_data`](crate::recovery_data).
     pub fn set_recovery_source(&self, source: Arc<RecoverySource>) {
-        *self.inner.recovery.lock() = Some(source);
+        *self.inner.recovery_source.lock() = Some(source);
     }
 
     /// Drops the history up to `revision`: watches can resume only after it.
     /// The limits of age and size apply without this call.
     pub fn compact(&self, revision: Revision) -> Result<(), StoreError> {
-        self.inner.shared.compact(revision)
+        self.inner.shared.compact_history(revision)
     }
 
     /// Watches the changes of `range` after revision `after`, usually that of a
@@ -334,12 +363,19 @@ impl Store {
     pub fn stats(&self) -> Stats {
         let shared = &self.inner.shared;
         let mut stats = Stats::default();
-        shared.counters.read(&mut stats);
+        shared.counters.copy_into(&mut stats);
+
         let leadership = *shared.leadership_tx.borrow();
         stats.term = leadership.term;
         stats.leader = leadership.leader.unwrap_or(0);
-        let slowest = shared.followers.lock().iter().map(|follower| follower.matched).min();
-        stats.lag = slowest.map_or(0, |matched| stats.last_index.saturating_sub(matched));
+
+        // The lag is the number of log entries that the slowest follower lacks.
+        let slowest_index = shared.followers.lock().iter().map(|follower| follower.matched).min();
+        stats.lag = match slowest_index {
+            Some(index) => stats.last_index.saturating_sub(index),
+            None => 0,
+        };
+
         let view = shared.view.read();
         stats.members = view.applied.members.ids().len() as u64;
         stats.applied_index = view.applied.position.index;
@@ -380,15 +416,21 @@ impl Store {
     /// must then stop: nothing more can be saved. Never returns after a clean
     /// close.
     pub async fn failed(&self) -> StoreError {
-        let mut ended_rx = self.inner.shared.ended_tx.subscribe();
+        let mut stop_reason_rx = self.inner.shared.stop_reason_tx.subscribe();
         loop {
-            let ended = ended_rx.borrow_and_update().clone();
-            match ended {
-                Some(
-                    error @ (StoreError::Disk(_) | StoreError::Damaged(_) | StoreError::Removed),
-                ) => return error,
-                _ if ended_rx.changed().await.is_ok() => {}
-                _ => std::future::pending().await,
+            let stop_reason = stop_reason_rx.borrow_and_update().clone();
+            if let Some(error) = stop_reason
+                && matches!(
+                    error,
+                    StoreError::Disk(_) | StoreError::Damaged(_) | StoreError::Removed
+                )
+            {
+                return error;
+            }
+
+            // Wait for the next change. If the channel is closed, no failure can follow.
+            if stop_reason_rx.changed().await.is_err() {
+                return std::future::pending().await;
             }
         }
     }
@@ -396,15 +438,16 @@ impl Store {
     /// Saves the state and stops. All clones then return
     /// [`StoreError::Closed`].
     pub async fn close(self) -> Result<(), StoreError> {
-        // Another clone may have closed the store, or it failed. The thread is
-        // joined in any case.
-        let result = self.exchange(|reply| Request::Close { reply }).await;
+        let result = self.send_request(|reply| Request::Close { reply }).await;
+
+        // Join the driver's thread even if the request failed. The thread only has to close its
+        // files now. If it has panicked, the panic was already reported as the store's failure.
         let thread = self.inner.thread.lock().take();
         if let Some(thread) = thread {
-            // The thread only drops its files now. A panic in it is already
-            // reported as the store's failure.
             let _ = tokio::task::spawn_blocking(move || thread.join()).await;
         }
+
+        // It is not an error if another clone has already closed the store.
         match result {
             Err(StoreError::Closed) => Ok(()),
             result => result,
@@ -412,25 +455,46 @@ impl Store {
     }
 
     /// Sends a request to the driver and waits for the answer.
-    async fn exchange<T>(&self, make: impl FnOnce(Reply<T>) -> Request) -> Result<T, StoreError> {
-        let (reply, answer) = oneshot::channel();
-        self.inner.requests_tx.send(make(reply)).await.map_err(|_| self.inner.shared.ended())?;
-        answer.await.map_err(|_| self.inner.shared.ended())?
+    async fn send_request<T>(
+        &self,
+        make_request: impl FnOnce(Reply<T>) -> Request,
+    ) -> Result<T, StoreError> {
+        let (reply_tx, reply_rx) = oneshot::channel();
+
+        // Either channel closes only if the driver has stopped, so report why it has stopped.
+        let sent = self.inner.requests_tx.send(make_request(reply_tx)).await;
+        sent.map_err(|_| self.inner.shared.stop_reason())?;
+        match reply_rx.await {
+            Ok(result) => result,
+            Err(_) => Err(self.inner.shared.stop_reason()),
+        }
     }
 
     /// Like [`Store::exchange`], with a time-out.
-    async fn request<T>(&self, make: impl FnOnce(Reply<T>) -> Request) -> Result<T, StoreError> {
-        let millis = self.inner.request_timeout.as_millis().try_into().unwrap_or(u64::MAX);
-        let limit =
-            Duration::from_millis(request_timeout(millis, ticks_of(self.election_timeout())));
-        timeout(limit, self.exchange(make)).await.unwrap_or_else(|_| {
-            Err(StoreError::Unavailable(format!("no answer within {} s", limit.as_secs_f32())))
-        })
+    async fn send_request_with_timeout<T>(
+        &self,
+        make_request: impl FnOnce(Reply<T>) -> Request,
+    ) -> Result<T, StoreError> {
+        // The configured timeout grows with the election timeout while the group is slow.
+        let configured_millis =
+            self.inner.request_timeout.as_millis().try_into().unwrap_or(u64::MAX);
+        let election_ticks = ticks_of(self.election_timeout());
+        let limit = Duration::from_millis(request_timeout(configured_millis, election_ticks));
+
+        match timeout(limit, self.send_request(make_request)).await {
+            Ok(result) => result,
+            Err(_elapsed) => {
+                let seconds = limit.as_secs_f32();
+                Err(StoreError::Unavailable(format!(
+                    "the request got no answer within {seconds} s"
+                )))
+            }
+        }
     }
 }
 
-fn launch(config: &StoreConfig) -> Result<Launch, StoreError> {
-    Launch::new(&config.encryption_key, config.max_txn_bytes, config.request_timeout)
+fn launch_settings(config: &StoreConfig) -> Result<LaunchSettings, StoreError> {
+    LaunchSettings::new(&config.encryption_key, config.max_txn_bytes, config.request_timeout)
 }
 
 impl std::fmt::Debug for Store {

@@ -3,30 +3,30 @@
 use bytes::Bytes;
 use raft::eraftpb::{Entry, HardState};
 
-use super::launch::start;
+use super::launch::spawn_driver;
 use super::*;
 use crate::checkpointer::MemoryCheckpointer;
-use crate::driver::Parts;
+use crate::driver::DriverParts;
 use crate::log::memory::MemoryLog;
-use crate::log::{FIRST, LogError, LogStore, Position};
+use crate::log::{FIRST_POSITION, LogError, LogStore, Position};
 use crate::state_machine::StateMachine;
 use crate::types::{Draft, Key, Write};
 use crate::view::Applied;
 use crate::view::history::History;
 
 /// A delay of the disk that outlasts requests.
-const STUCK: Duration = Duration::from_secs(1);
+const STUCK_DISK_DELAY: Duration = Duration::from_secs(1);
 
 /// A log whose disk is full after some appends, or slow.
-struct Faulty {
+struct FaultyLog {
     log: MemoryLog,
     appends_left: u32,
     delay: Duration,
 }
 
-impl LogStore for Faulty {
-    fn bootstrap(&self) -> Option<Members> {
-        self.log.bootstrap()
+impl LogStore for FaultyLog {
+    fn initial_members(&self) -> Option<Members> {
+        self.log.initial_members()
     }
 
     fn initialize(&mut self, members: &Members) -> Result<(), LogError> {
@@ -37,8 +37,8 @@ impl LogStore for Faulty {
         self.log.hard_state()
     }
 
-    fn truncated(&self) -> Position {
-        self.log.truncated()
+    fn truncated_position(&self) -> Position {
+        self.log.truncated_position()
     }
 
     fn last_index(&self) -> u64 {
@@ -68,8 +68,8 @@ impl LogStore for Faulty {
         self.log.reset(to, hard_state)
     }
 
-    fn bytes(&self) -> u64 {
-        self.log.bytes()
+    fn size_bytes(&self) -> u64 {
+        self.log.size_bytes()
     }
 
     fn close(&mut self) -> Result<(), LogError> {
@@ -77,20 +77,20 @@ impl LogStore for Faulty {
     }
 }
 
-async fn faulty(appends_left: u32, delay: Duration) -> Result<Store, StoreError> {
+async fn store_with_faulty_log(appends_left: u32, delay: Duration) -> Result<Store, StoreError> {
     let mut config = StoreConfig::new("", [0; 32]);
-    if delay == STUCK {
+    if delay == STUCK_DISK_DELAY {
         config.request_timeout = Duration::from_millis(200);
     }
-    start(launch(&config).unwrap(), move || {
-        let members = Members::single(1);
-        let mut log = Faulty { log: MemoryLog::default(), appends_left, delay };
+    spawn_driver(launch_settings(&config).unwrap(), move || {
+        let members = Members::with_single_voter(1);
+        let mut log = FaultyLog { log: MemoryLog::default(), appends_left, delay };
         log.initialize(&members).unwrap();
-        Ok(Parts {
+        Ok(DriverParts {
             member: 1,
             log,
             machine: StateMachine::default(),
-            applied: Applied { position: FIRST, members: Arc::new(members) },
+            applied: Applied { position: FIRST_POSITION, members: Arc::new(members) },
             history: History::new(Revision(0), Duration::from_secs(1), 1000),
             checkpointer: Box::new(|_, _| Ok(Box::new(MemoryCheckpointer))),
             kept_log_bytes: 0,
@@ -100,7 +100,7 @@ async fn faulty(appends_left: u32, delay: Duration) -> Result<Store, StoreError>
     .await
 }
 
-fn put(key: &str) -> Txn {
+fn put_txn(key: &str) -> Txn {
     let draft = Draft { bytes: Bytes::from_static(b"v"), revision_at: None, encrypted: false };
     Txn::default().write(Write::Put(Key::from(key), draft))
 }
@@ -108,23 +108,23 @@ fn put(key: &str) -> Txn {
 #[tokio::test]
 async fn a_failing_disk_ends_the_store() {
     // The first append is the vote and the entry that begins the term.
-    assert!(matches!(faulty(0, Duration::ZERO).await, Err(StoreError::Disk(_))));
-    let store = faulty(4, Duration::ZERO).await.unwrap();
+    assert!(matches!(store_with_faulty_log(0, Duration::ZERO).await, Err(StoreError::Disk(_))));
+    let store = store_with_faulty_log(4, Duration::ZERO).await.unwrap();
     let mut watch = store.watch(KeyRange::all(), Revision(0)).unwrap();
     let failed = tokio::spawn({
         let store = store.clone();
         async move { store.failed().await }
     });
     for n in 1..=3 {
-        assert_eq!(store.commit(put("a")).await.unwrap().revision, Revision(n));
+        assert_eq!(store.commit(put_txn("a")).await.unwrap().revision, Revision(n));
     }
-    let error = store.commit(put("a")).await.unwrap_err();
+    let error = store.commit(put_txn("a")).await.unwrap_err();
     assert!(
         matches!(&error, StoreError::Disk(reason) if reason.contains("no space left")),
         "{error}"
     );
     assert!(matches!(failed.await.unwrap(), StoreError::Disk(_)));
-    assert!(matches!(store.commit(put("a")).await, Err(StoreError::Disk(_))));
+    assert!(matches!(store.commit(put_txn("a")).await, Err(StoreError::Disk(_))));
     assert!(matches!(store.snapshot_latest().await, Err(StoreError::Disk(_))));
     // Earlier commits are still readable and were reported to watches.
     assert_eq!(watch.next().await.unwrap().len(), 3);
@@ -135,11 +135,11 @@ async fn a_failing_disk_ends_the_store() {
 
 #[tokio::test]
 async fn a_sole_leader_reads_while_its_disk_is_busy() {
-    let store = faulty(100, Duration::from_millis(100)).await.unwrap();
-    store.commit(put("a")).await.unwrap();
+    let store = store_with_faulty_log(100, Duration::from_millis(100)).await.unwrap();
+    store.commit(put_txn("a")).await.unwrap();
     let writing = tokio::spawn({
         let store = store.clone();
-        async move { store.commit(put("b")).await }
+        async move { store.commit(put_txn("b")).await }
     });
     // The read arrives during the write.
     tokio::time::sleep(Duration::from_millis(20)).await;
@@ -157,8 +157,8 @@ async fn a_sole_leader_reads_while_its_disk_is_busy() {
 
 #[tokio::test]
 async fn requests_time_out_on_a_stuck_disk() {
-    let store = faulty(100, STUCK).await.unwrap();
-    let error = store.commit(put("a")).await.unwrap_err();
+    let store = store_with_faulty_log(100, STUCK_DISK_DELAY).await.unwrap();
+    let error = store.commit(put_txn("a")).await.unwrap_err();
     assert!(matches!(error, StoreError::Unavailable(_)), "{error}");
     assert!(error.is_retryable());
     // "May still take effect": here it does.
@@ -168,8 +168,8 @@ async fn requests_time_out_on_a_stuck_disk() {
 
 #[tokio::test]
 async fn a_confirmed_read_hangs_with_a_sole_voters_disk() {
-    let store = faulty(9, STUCK).await.unwrap();
-    let (_, read) = tokio::join!(store.commit(put("a")), store.snapshot_confirmed());
+    let store = store_with_faulty_log(9, STUCK_DISK_DELAY).await.unwrap();
+    let (_, read) = tokio::join!(store.commit(put_txn("a")), store.snapshot_confirmed());
     assert!(matches!(read, Err(StoreError::Unavailable(_))), "{read:?}");
     assert!(store.snapshot_latest().await.is_ok());
 }

@@ -16,59 +16,74 @@ const MAX_OPERATIONS: usize = 4096;
 
 /// Configurable limits.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Limits {
+pub(crate) struct TxnLimits {
     pub(crate) txn_bytes: usize,
 }
 
 /// Refuses transactions that could never be applied.
-pub(crate) fn validate(txn: &Txn, limits: &Limits) -> Result<(), StoreError> {
+pub(crate) fn validate_txn(txn: &Txn, limits: &TxnLimits) -> Result<(), StoreError> {
     let invalid = |reason: String| Err(StoreError::Invalid(reason));
     if txn.compares.len() + txn.writes.len() > MAX_OPERATIONS {
-        return invalid(format!("more than {MAX_OPERATIONS} operations"));
+        return invalid(format!("the transaction has more than {MAX_OPERATIONS} operations"));
     }
-    let mut bytes = 0;
+
+    // Check the keys of the conditions.
+    let mut total_bytes = 0;
     for compare in &txn.compares {
-        let (Compare::Absent(key) | Compare::Unchanged(key, _) | Compare::Present(key)) = compare
-        else {
-            continue;
+        let key = match compare {
+            Compare::Absent(key) | Compare::Unchanged(key, _) | Compare::Present(key) => key,
+            Compare::Term(_) => continue,
         };
-        check_key(key)?;
-        bytes += key.len();
+        validate_key(key)?;
+        total_bytes += key.len();
     }
-    let mut written = HashSet::with_capacity(txn.writes.len());
+
+    // Check the keys and values of the writes.
+    let mut written_keys = HashSet::with_capacity(txn.writes.len());
     for write in &txn.writes {
         let (Write::Put(key, _) | Write::Delete(key)) = write;
-        check_key(key)?;
-        bytes += key.len();
-        if !written.insert(&**key) {
-            return invalid(format!("{key} is written twice"));
+        validate_key(key)?;
+        total_bytes += key.len();
+
+        let is_first_write = written_keys.insert(&**key);
+        if !is_first_write {
+            return invalid(format!("the key {key} is written twice"));
         }
-        if let Write::Put(key, draft) = write {
-            bytes += draft.bytes.len();
-            if draft.revision_at.is_some_and(|at| at as usize > draft.bytes.len()) {
+
+        if let Write::Put(_, draft) = write {
+            total_bytes += draft.bytes.len();
+            if draft.revision_at.is_some_and(|offset| offset as usize > draft.bytes.len()) {
                 return invalid(format!(
-                    "the place of the revision lies outside the value of {key}"
+                    "the offset for the revision is outside the value of {key}"
                 ));
             }
         }
     }
-    if bytes > limits.txn_bytes {
-        return invalid(format!("{bytes} bytes, at most {} are allowed", limits.txn_bytes));
+
+    // Check the total size.
+    let max_bytes = limits.txn_bytes;
+    if total_bytes > max_bytes {
+        return invalid(format!(
+            "the keys and values have {total_bytes} bytes, at most {max_bytes} are allowed"
+        ));
     }
     Ok(())
 }
 
-fn check_key(key: &str) -> Result<(), StoreError> {
-    let reason = if key.is_empty() {
-        "an empty key".into()
-    } else if key.len() > MAX_KEY_BYTES {
-        format!("a key of {} bytes, at most {MAX_KEY_BYTES} are allowed", key.len())
-    } else if key.contains('\0') {
-        "a key with a NUL character".into()
-    } else {
-        return Ok(());
-    };
-    Err(StoreError::Invalid(reason))
+/// Rejects a key that is empty, is too long, or contains a NUL character.
+fn validate_key(key: &str) -> Result<(), StoreError> {
+    let invalid = |reason: String| Err(StoreError::Invalid(reason));
+    if key.is_empty() {
+        return invalid("a key is empty".into());
+    }
+    if key.len() > MAX_KEY_BYTES {
+        let length = key.len();
+        return invalid(format!("a key has {length} bytes, at most {MAX_KEY_BYTES} are allowed"));
+    }
+    if key.contains('\0') {
+        return invalid("a key contains a NUL character".into());
+    }
+    Ok(())
 }
 
 #[cfg(test)]
@@ -77,7 +92,7 @@ mod tests {
     use crate::types::{Draft, Key, Revision};
     use bytes::Bytes;
 
-    fn put(key: &str, len: usize, revision_at: Option<u32>) -> Write {
+    fn put_of_length(key: &str, len: usize, revision_at: Option<u32>) -> Write {
         Write::Put(
             Key::from(key),
             Draft { bytes: Bytes::from(vec![b'x'; len]), revision_at, encrypted: false },
@@ -86,40 +101,44 @@ mod tests {
 
     #[test]
     fn refuses_invalid_transactions() {
-        let limits = Limits { txn_bytes: 100 };
+        let limits = TxnLimits { txn_bytes: 100 };
         let txn = |writes: Vec<Write>| Txn { compares: Vec::new(), writes };
         let cases = [
             ("empty", Txn::default(), None),
-            ("largest", txn(vec![put("a", 99, None)]), None),
+            ("largest", txn(vec![put_of_length("a", 99, None)]), None),
             (
                 "too large",
-                txn(vec![put("a", 100, None)]),
-                Some("101 bytes, at most 100 are allowed"),
+                txn(vec![put_of_length("a", 100, None)]),
+                Some("the keys and values have 101 bytes, at most 100 are allowed"),
             ),
-            ("hole at the end", txn(vec![put("a", 5, Some(5))]), None),
+            ("hole at the end", txn(vec![put_of_length("a", 5, Some(5))]), None),
             (
                 "hole outside",
-                txn(vec![put("a", 5, Some(6))]),
-                Some("the place of the revision lies outside the value of a"),
+                txn(vec![put_of_length("a", 5, Some(6))]),
+                Some("the offset for the revision is outside the value of a"),
             ),
             (
                 "key twice",
-                txn(vec![put("a", 1, None), Write::Delete(Key::from("a"))]),
-                Some("a is written twice"),
+                txn(vec![put_of_length("a", 1, None), Write::Delete(Key::from("a"))]),
+                Some("the key a is written twice"),
             ),
-            ("empty key", txn(vec![put("", 1, None)]), Some("an empty key")),
-            ("NUL in a key", txn(vec![put("a\0", 1, None)]), Some("a key with a NUL character")),
+            ("empty key", txn(vec![put_of_length("", 1, None)]), Some("a key is empty")),
+            (
+                "NUL in a key",
+                txn(vec![put_of_length("a\0", 1, None)]),
+                Some("a key contains a NUL character"),
+            ),
             (
                 "bad key in a compare",
                 Txn {
                     compares: vec![Compare::Unchanged(Key::from(""), Revision(1))],
                     writes: Vec::new(),
                 },
-                Some("an empty key"),
+                Some("a key is empty"),
             ),
         ];
         for (name, txn, expected) in cases {
-            let observed = match validate(&txn, &limits) {
+            let observed = match validate_txn(&txn, &limits) {
                 Ok(()) => None,
                 Err(StoreError::Invalid(reason)) => Some(reason),
                 Err(other) => panic!("{name}: {other}"),

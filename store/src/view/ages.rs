@@ -10,47 +10,64 @@ use std::time::Duration;
 use crate::types::Revision;
 
 /// Number of marks above which they are thinned out. Those of a year fit.
-const MAX_MARKS: usize = 1024;
+const MAX_SAMPLES: usize = 1024;
 
 /// Ratio between the age of a mark and the time that it may stand for.
-const PRECISION: u64 = 16;
+const AGE_TO_GAP_RATIO: u64 = 16;
 
 /// The ages of a store's revisions at one moment.
 #[derive(Debug, Clone, Default)]
 pub struct Ages {
-    /// Milliseconds that have counted so far.
-    now: u64,
-    /// Revisions, oldest first, each with a time at which it had been applied.
-    marks: Vec<(Revision, u64)>,
+    /// The clock: the number of milliseconds for which this member has run and had a leader.
+    now_millis: u64,
+    /// Some of the revisions with their times, oldest first.
+    samples: Vec<RevisionSample>,
+}
+
+/// A revision, and a time at which this member had already applied it.
+#[derive(Debug, Clone, Copy)]
+struct RevisionSample {
+    revision: Revision,
+    time_millis: u64,
 }
 
 impl Ages {
-    /// The age of a revision; zero for one that this member had not seen.
+    /// Returns the age of a revision. The age is zero if this member had not seen the revision.
     pub fn of(&self, revision: Revision) -> Duration {
-        let mark = self.marks.get(self.marks.partition_point(|mark| mark.0 < revision));
-        Duration::from_millis(mark.map_or(0, |(_, time)| self.now - time))
-    }
-
-    /// Counts time with a leader, after which the member has applied `newest`.
-    pub(crate) fn advance(&mut self, millis: u64, newest: Revision) {
-        self.now += millis;
-        if self.marks.last().is_none_or(|last| last.0 < newest) {
-            self.marks.push((newest, self.now));
-        }
-        if self.marks.len() > MAX_MARKS {
-            self.thin_out();
+        // Use the first sample that was taken at or after this revision.
+        let index = self.samples.partition_point(|sample| sample.revision < revision);
+        match self.samples.get(index) {
+            Some(sample) => Duration::from_millis(self.now_millis - sample.time_millis),
+            None => Duration::ZERO,
         }
     }
 
-    /// Drops each mark whose neighbours are close together for their age.
-    fn thin_out(&mut self) {
-        for mark in std::mem::take(&mut self.marks) {
-            if let [.., before, _] = self.marks[..]
-                && (mark.1 - before.1) * PRECISION <= self.now - mark.1
-            {
-                self.marks.pop();
+    /// Advances the clock by `millis`, and records that the revision `newest` is applied by now.
+    pub(crate) fn advance_clock(&mut self, millis: u64, newest: Revision) {
+        self.now_millis += millis;
+
+        let is_new_revision = self.samples.last().is_none_or(|last| last.revision < newest);
+        if is_new_revision {
+            self.samples.push(RevisionSample { revision: newest, time_millis: self.now_millis });
+        }
+        if self.samples.len() > MAX_SAMPLES {
+            self.thin_out_samples();
+        }
+    }
+
+    /// Drops each sample whose two neighbours are close together, compared with their age.
+    fn thin_out_samples(&mut self) {
+        let all_samples = std::mem::take(&mut self.samples);
+        for next in all_samples {
+            // Decide about the last sample that was kept. It lies between `previous` and `next`.
+            if let [.., previous, _] = self.samples[..] {
+                let gap = next.time_millis - previous.time_millis;
+                let age = self.now_millis - next.time_millis;
+                if gap * AGE_TO_GAP_RATIO <= age {
+                    self.samples.pop();
+                }
             }
-            self.marks.push(mark);
+            self.samples.push(next);
         }
     }
 }
@@ -62,11 +79,11 @@ mod tests {
     const TICK: Duration = Duration::from_millis(100);
 
     #[test]
-    fn a_day_of_writes_has_few_marks_and_close_ages() {
+    fn a_day_of_writes_needs_few_samples_and_has_accurate_ages() {
         let mut ages = Ages::default();
         let day = 864_000;
-        (1..=day).for_each(|tick| ages.advance(100, Revision(tick)));
-        assert!(ages.marks.len() <= MAX_MARKS);
+        (1..=day).for_each(|tick| ages.advance_clock(100, Revision(tick)));
+        assert!(ages.samples.len() <= MAX_SAMPLES);
         for ticks in [0, 1, 400, 3_000, 36_000, 863_999] {
             let age = ages.of(Revision(day - u64::from(ticks)));
             let exact = TICK * ticks;

@@ -18,33 +18,45 @@ use crate::types::{Event, KeyRange, Revision, StoreError};
 
 /// Memory of an event and its entry without the values, counted towards the
 /// limit.
-const EVENT_OVERHEAD: usize = 320;
+const EVENT_OVERHEAD_BYTES: usize = 320;
 
 /// Events kept regardless of their age, so that watches of a quiet cluster can
 /// always resume.
-const ALWAYS_KEPT: usize = 1000;
+const MIN_EVENTS_KEPT: usize = 1000;
 
 /// Ratio of the bytes of the window to those of the tails.
-const TAILS_RATIO: usize = 32;
+const WINDOW_TO_TAILS_RATIO: usize = 32;
 
 /// The events after `floor` up to `newest`, complete and in order.
 #[derive(Debug)]
 pub(crate) struct History {
-    ring: VecDeque<(Duration, Arc<Event>)>,
+    /// The events in the window, oldest first.
+    ring: VecDeque<TimedEvent>,
+    /// A few events of each collection that have already left the window.
     tails: Tails,
+    /// The oldest revision from which a watch can resume. The window has all later events.
     floor: Revision,
+    /// The revision up to which the window is complete.
     newest: Revision,
+    /// The memory that the events in the window use.
     bytes: usize,
     max_age: Duration,
     max_bytes: usize,
 }
 
+/// An event in the history window, with the time at which it was added.
+#[derive(Debug)]
+struct TimedEvent {
+    added_at: Duration,
+    event: Arc<Event>,
+}
+
 /// Next events for a watch.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Page {
+pub(crate) struct EventPage {
     pub(crate) events: Vec<Arc<Event>>,
     /// Revision up to which all events were examined.
-    pub(crate) seen: Revision,
+    pub(crate) examined_through: Revision,
 }
 
 impl History {
@@ -67,41 +79,49 @@ impl History {
             debug_assert!(event.revision >= self.newest, "events arrive in order");
             self.newest = event.revision;
             self.bytes += event_bytes(&event);
-            self.ring.push_back((now, event));
+            self.ring.push_back(TimedEvent { added_at: now, event });
         }
-        self.trim(now);
+        self.enforce_limits(now);
     }
 
-    fn trim(&mut self, now: Duration) {
-        while let Some((at, event)) = self.ring.front() {
-            let too_old = self.ring.len() > ALWAYS_KEPT && now.saturating_sub(*at) > self.max_age;
-            // The newest revision is kept, however large it is.
-            if !(too_old || self.bytes > self.max_bytes) || event.revision == self.newest {
+    fn enforce_limits(&mut self, now: Duration) {
+        while let Some(oldest) = self.ring.front() {
+            let revision = oldest.event.revision;
+            let age = now.saturating_sub(oldest.added_at);
+            let is_too_old = self.ring.len() > MIN_EVENTS_KEPT && age > self.max_age;
+            let is_too_large = self.bytes > self.max_bytes;
+            if !is_too_old && !is_too_large {
                 break;
             }
-            // A revision is dropped as a whole: a part of it would be a gap.
-            let floor = event.revision;
-            self.raise_floor(floor);
+            // Always keep the newest revision, even if it alone exceeds the size limit.
+            if revision == self.newest {
+                break;
+            }
+
+            // Drop all events of the revision, so that no watch sees only a part of a transaction.
+            self.move_to_tails_through(revision);
         }
     }
 
     /// Drops all events up to and including `revision`.
     pub(crate) fn drop_through(&mut self, revision: Revision) {
-        self.raise_floor(revision);
+        self.move_to_tails_through(revision);
         self.tails = Tails::new(self.floor);
     }
 
-    fn raise_floor(&mut self, revision: Revision) {
-        while let Some((_, event)) = self.ring.pop_front_if(|(_, it)| it.revision <= revision) {
-            self.bytes -= event_bytes(&event);
-            self.tails.push(event, self.max_bytes / TAILS_RATIO);
+    fn move_to_tails_through(&mut self, revision: Revision) {
+        let max_tail_bytes = self.max_bytes / WINDOW_TO_TAILS_RATIO;
+        while let Some(oldest) = self.ring.pop_front_if(|oldest| oldest.event.revision <= revision)
+        {
+            self.bytes -= event_bytes(&oldest.event);
+            self.tails.push(oldest.event, max_tail_bytes);
         }
         self.floor = self.floor.max(revision);
         self.newest = self.newest.max(revision);
     }
 
     /// Advances to a revision without events.
-    pub(crate) fn reach(&mut self, revision: Revision) {
+    pub(crate) fn advance_without_events(&mut self, revision: Revision) {
         self.newest = self.newest.max(revision);
     }
 
@@ -109,13 +129,13 @@ impl History {
     /// the floor.
     #[cfg(test)]
     pub(crate) fn lose_oldest(&mut self) {
-        if let Some((_, event)) = self.ring.pop_front() {
-            self.bytes -= event_bytes(&event);
+        if let Some(oldest) = self.ring.pop_front() {
+            self.bytes -= event_bytes(&oldest.event);
         }
     }
 
     /// The revision up to which the window is complete.
-    pub(crate) fn newest(&self) -> Revision {
+    pub(crate) fn newest_revision(&self) -> Revision {
         self.newest
     }
 
@@ -124,15 +144,17 @@ impl History {
         self.floor
     }
 
-    /// Floor of the window if it were limited to `max` bytes.
-    pub(crate) fn floor_within(&self, max: usize) -> Revision {
+    /// Floor of the window if it were limited to `max_bytes` bytes.
+    pub(crate) fn floor_for_size_limit(&self, max_bytes: usize) -> Revision {
         let mut bytes = 0;
-        let cut = self.ring.iter().rev().find(|(_, event)| {
+        for TimedEvent { event, .. } in self.ring.iter().rev() {
             bytes += event_bytes(event);
-            bytes > max
-        });
-        // A revision that does not fit completely is left out completely.
-        cut.map_or(self.floor, |(_, event)| event.revision)
+            // If an event does not fit, its whole revision is left out.
+            if bytes > max_bytes {
+                return event.revision;
+            }
+        }
+        self.floor
     }
 
     /// Bytes that the window keeps in memory.
@@ -146,7 +168,7 @@ impl History {
     }
 
     /// Whether the window has all events after `revision`.
-    pub(crate) fn check(&self, revision: Revision) -> Result<(), StoreError> {
+    pub(crate) fn check_in_window(&self, revision: Revision) -> Result<(), StoreError> {
         if revision < self.floor {
             return Err(StoreError::Compacted { wanted: revision, oldest: self.floor });
         }
@@ -156,66 +178,80 @@ impl History {
         Ok(())
     }
 
-    /// Returns the next events of `ranges` after `after`. Examines about `max`
+    /// Returns the next events of `ranges` after `after`. Examines about `max_examined`
     /// events, always whole revisions.
-    pub(crate) fn page(
+    pub(crate) fn read_page(
         &self,
         ranges: &[KeyRange],
         after: Revision,
-        max: usize,
-    ) -> Result<Page, StoreError> {
+        max_examined: usize,
+    ) -> Result<EventPage, StoreError> {
+        // A watch of one collection may be able to catch up with the window from the tails.
         if after < self.floor
             && let [range] = ranges
-            && let Some(events) = self.tails.after(range, after)
+            && let Some(events) = self.tails.events_after(range, after)
         {
-            return Ok(Page { events, seen: self.floor });
+            return Ok(EventPage { events, examined_through: self.floor });
         }
-        self.check(after)?;
-        let mut page = Page { events: Vec::new(), seen: after };
-        for (looked_at, event) in self.after(after).enumerate() {
-            if looked_at >= max && event.revision != page.seen {
+        self.check_in_window(after)?;
+
+        let mut page = EventPage { events: Vec::new(), examined_through: after };
+        for (examined_count, event) in self.events_after(after).enumerate() {
+            let starts_new_revision = event.revision != page.examined_through;
+            if examined_count >= max_examined && starts_new_revision {
                 return Ok(page);
             }
             if ranges.iter().any(|range| range.contains(event.key())) {
                 page.events.push(event.clone());
             }
-            page.seen = event.revision;
+            page.examined_through = event.revision;
         }
-        page.seen = self.newest;
+
+        // All events are examined, so the watch has reached the newest revision.
+        page.examined_through = self.newest;
         Ok(page)
     }
 
     /// Returns the events from `newest` back to `oldest` (exclusive), newest
-    /// first: about `max` events, always whole revisions.
-    pub(crate) fn before(
+    /// first: about `max_events` events, always whole revisions.
+    pub(crate) fn events_newest_first(
         &self,
         newest: Revision,
         oldest: Revision,
-        max: usize,
+        max_events: usize,
     ) -> Result<Vec<Arc<Event>>, StoreError> {
-        self.check(oldest)?;
-        let end = self.ring.partition_point(|(_, event)| event.revision <= newest);
-        let mut step: Vec<Arc<Event>> = Vec::new();
-        for (_, event) in self.ring.range(..end).rev() {
-            let whole = step.last().is_none_or(|last| last.revision != event.revision);
-            if event.revision <= oldest || (whole && step.len() >= max) {
+        self.check_in_window(oldest)?;
+        let end = self.ring.partition_point(|timed| timed.event.revision <= newest);
+
+        let mut events: Vec<Arc<Event>> = Vec::new();
+        for TimedEvent { event, .. } in self.ring.range(..end).rev() {
+            if event.revision <= oldest {
                 break;
             }
-            step.push(event.clone());
+            let starts_new_revision =
+                events.last().is_none_or(|last| last.revision != event.revision);
+            if events.len() >= max_events && starts_new_revision {
+                break;
+            }
+            events.push(event.clone());
         }
-        Ok(step)
+        Ok(events)
     }
 
     /// Events after `revision`, oldest first. The caller has checked the
     /// revision.
-    pub(crate) fn after(&self, revision: Revision) -> impl Iterator<Item = &Arc<Event>> {
-        let start = self.ring.partition_point(|(_, event)| event.revision <= revision);
-        self.ring.range(start..).map(|(_, event)| event)
+    pub(crate) fn events_after(&self, revision: Revision) -> impl Iterator<Item = &Arc<Event>> {
+        let start = self.ring.partition_point(|timed| timed.event.revision <= revision);
+        self.ring.range(start..).map(|timed| &timed.event)
     }
 }
 
 pub(super) fn event_bytes(event: &Event) -> usize {
-    EVENT_OVERHEAD + event.previous.as_ref().map_or(0, |previous| previous.value.len())
+    let replaced_value_bytes = match &event.previous {
+        Some(previous) => previous.value.len(),
+        None => 0,
+    };
+    EVENT_OVERHEAD_BYTES + replaced_value_bytes
 }
 
 #[cfg(test)]
@@ -241,7 +277,7 @@ mod tests {
         Arc::new(Event { revision: Revision(revision), entry: Some(entry(1, revision)), previous })
     }
 
-    fn revisions(page: &Page) -> Vec<u64> {
+    fn event_revisions(page: &EventPage) -> Vec<u64> {
         page.events.iter().map(|event| event.revision.0).collect()
     }
 
@@ -257,7 +293,7 @@ mod tests {
             ];
             history.push(events, Duration::ZERO);
         }
-        let a = [KeyRange::prefix("a/")];
+        let watched_ranges = [KeyRange::prefix("a/")];
         let cases = [
             (
                 "from the floor, in one go",
@@ -277,10 +313,10 @@ mod tests {
             ("the future", 21, 100, Err("revision 21 has not been reached, the newest one is 20")),
         ];
         for (name, after, max, expected) in cases {
-            let observed = history.page(&a, Revision(after), max);
+            let observed = history.read_page(&watched_ranges, Revision(after), max);
             let observed = observed
                 .as_ref()
-                .map(|page| (page.seen.0, revisions(page)))
+                .map(|page| (page.examined_through.0, event_revisions(page)))
                 .map_err(ToString::to_string);
             assert_eq!(observed, expected.map_err(str::to_string), "{name}");
         }
@@ -299,12 +335,12 @@ mod tests {
             let mut seen = Revision(0);
             let mut all = Vec::new();
             while seen < Revision(50) {
-                let page = history.page(&[KeyRange::all()], seen, max).unwrap();
-                assert!(page.seen > seen);
-                seen = page.seen;
+                let page = history.read_page(&[KeyRange::all()], seen, max).unwrap();
+                assert!(page.examined_through > seen);
+                seen = page.examined_through;
                 all.extend(page.events);
             }
-            let expected: Vec<_> = history.after(Revision(0)).cloned().collect();
+            let expected: Vec<_> = history.events_after(Revision(0)).cloned().collect();
             assert_eq!(all, expected, "pages of {max}");
         }
     }
@@ -325,7 +361,7 @@ mod tests {
     #[test]
     fn bytes_shorten_the_window_by_whole_revisions() {
         let mut history = History::new(Revision(0), SECOND, 10_000);
-        assert_eq!(history.floor_within(0), Revision(0), "empty");
+        assert_eq!(history.floor_for_size_limit(0), Revision(0), "empty");
         for revision in 1..=100 {
             history
                 .push(vec![event(revision, "a", 500), event(revision, "b", 500)], Duration::ZERO);
@@ -333,13 +369,17 @@ mod tests {
         }
         assert_eq!(history.len() % 2, 0);
         assert_eq!(
-            history.after(history.floor()).next().unwrap().revision,
+            history.events_after(history.floor()).next().unwrap().revision,
             Revision(history.floor().0 + 1)
         );
-        let newest = 2 * (500 + EVENT_OVERHEAD);
-        assert_eq!(history.floor_within(newest), Revision(99), "one revision fits");
-        assert_eq!(history.floor_within(newest - 1), Revision(100), "a part of one does not");
-        assert_eq!(history.floor_within(1 << 20), history.floor(), "everything fits");
+        let newest = 2 * (500 + EVENT_OVERHEAD_BYTES);
+        assert_eq!(history.floor_for_size_limit(newest), Revision(99), "one revision fits");
+        assert_eq!(
+            history.floor_for_size_limit(newest - 1),
+            Revision(100),
+            "a part of one does not"
+        );
+        assert_eq!(history.floor_for_size_limit(1 << 20), history.floor(), "everything fits");
         // A single change larger than the window is kept.
         history.push(vec![event(101, "a", 50_000)], Duration::ZERO);
         assert_eq!((history.len(), history.floor()), (1, Revision(100)));
@@ -358,9 +398,9 @@ mod tests {
             history.push(vec![event(revision, key, replaced_bytes)], Duration::from_secs(revision));
         }
         let resume = |history: &History, prefix, after| {
-            let page = history.page(&[KeyRange::prefix(prefix)], Revision(after), 1).ok()?;
-            assert_eq!(page.seen, Revision(2000));
-            Some(revisions(&page))
+            let page = history.read_page(&[KeyRange::prefix(prefix)], Revision(after), 1).ok()?;
+            assert_eq!(page.examined_through, Revision(2000));
+            Some(event_revisions(&page))
         };
         let cases = [
             ("/g/quiet/", 4, Some(vec![])),
@@ -390,7 +430,8 @@ mod tests {
             history.push(vec![event(revision, "a", 0), event(revision, "b", 0)], SECOND);
         }
         let step = |newest, oldest, max| -> Vec<u64> {
-            let step = history.before(Revision(newest), Revision(oldest), max).unwrap();
+            let step =
+                history.events_newest_first(Revision(newest), Revision(oldest), max).unwrap();
             step.iter().map(|event| event.revision.0).collect()
         };
         assert_eq!(step(5, 3, 100), [5, 5, 4, 4]);

@@ -33,12 +33,14 @@ use ages::Ages;
 use history::History;
 use waiters::Waiters;
 
-/// Maximum number and age of pinned snapshots.
+/// The maximum number of pinned snapshots.
 const MAX_PINS: usize = 64;
+
+/// The time after which a pinned snapshot is dropped.
 const MAX_PIN_AGE: Duration = Duration::from_secs(600);
 
 /// Events copied at once under the lock when an old snapshot is rebuilt.
-const UNDO_STEP: usize = 1024;
+const EVENTS_PER_UNDO_STEP: usize = 1024;
 
 /// All live entries at one revision. Immutable; cloning costs nothing.
 #[derive(Clone, Debug)]
@@ -64,7 +66,7 @@ impl Snapshot {
 
     /// The live entries of `range` in key order.
     pub fn range(&self, range: &KeyRange) -> impl Iterator<Item = &Arc<Entry>> + use<'_> {
-        state_machine::range(&self.entries, range)
+        state_machine::entries_in_range(&self.entries, range)
     }
 
     /// Number of live entries.
@@ -106,13 +108,27 @@ impl View {
     }
 }
 
-/// State shared by the driver and all handles.
+/// A snapshot that is kept for a while, so that all pages of one list can be read from it.
+struct PinnedSnapshot {
+    pinned_at: Instant,
+    snapshot: Snapshot,
+}
+
+impl PinnedSnapshot {
+    fn is_expired(&self, now: Instant) -> bool {
+        now.duration_since(self.pinned_at) >= MAX_PIN_AGE
+    }
+}
+
+/// The state that the driver and all handles of the store share.
 ///
-/// A panic of a writer ends the process: no guard confines the driver, and `compact`
-/// is fatal on any task. Readers change nothing, and any subset of the pins is valid.
+/// A panic cannot leave this state half changed in a process that keeps running. A panic in the
+/// driver or in `compact_history` stops the process. Readers change nothing, and any subset of the
+/// pinned snapshots is valid.
 pub(crate) struct Shared {
     pub(crate) view: RwLock<View>,
-    pins: Mutex<VecDeque<(Instant, Snapshot)>>,
+    /// The pinned snapshots, oldest first.
+    pins: Mutex<VecDeque<PinnedSnapshot>>,
     /// Locked before `view`.
     pub(crate) waiters: Mutex<Waiters>,
     /// The newest published revision.
@@ -124,7 +140,7 @@ pub(crate) struct Shared {
     pub(crate) followers: Mutex<Vec<Follower>>,
     pub(crate) ages: Mutex<Ages>,
     /// Set once the store has stopped: the reason.
-    pub(crate) ended_tx: Sender<Option<StoreError>>,
+    pub(crate) stop_reason_tx: Sender<Option<StoreError>>,
     pub(crate) counters: Counters,
 }
 
@@ -133,9 +149,10 @@ impl std::panic::RefUnwindSafe for Shared {}
 
 /// Drops expired snapshots until none is pinned. Each keeps entries in memory
 /// that were deleted since.
-pub(crate) async fn unpin_in_time(shared: Weak<Shared>) {
-    while let Some(next) = shared.upgrade().and_then(|shared| shared.unpin()) {
-        tokio::time::sleep_until(next).await;
+pub(crate) async fn drop_pins_as_they_expire(shared: Weak<Shared>) {
+    // The reference is weak, so this task does not keep the store alive while it sleeps.
+    while let Some(next_expiry) = shared.upgrade().and_then(|shared| shared.drop_expired_pins()) {
+        tokio::time::sleep_until(next_expiry).await;
     }
     skiff_malloc::trim();
 }
@@ -151,71 +168,90 @@ impl Shared {
             members_tx: Sender::new(0),
             followers: Mutex::default(),
             ages: Mutex::default(),
-            ended_tx: Sender::new(None),
+            stop_reason_tx: Sender::new(None),
             counters: Counters::default(),
         }
     }
 
     /// Wakes those who wait for the view, which has reached `revision`.
-    pub(crate) fn announce(&self, revision: Revision) {
-        self.newest_tx.send_if_modified(|newest| std::mem::replace(newest, revision) != revision);
-        self.waiters.lock().wake(&self.view.read().history);
+    pub(crate) fn announce_revision(&self, revision: Revision) {
+        self.newest_tx.send_if_modified(|newest| {
+            let has_changed = *newest != revision;
+            *newest = revision;
+            has_changed
+        });
+        self.waiters.lock().wake_affected_watches(&self.view.read().history);
     }
 
     /// Returns the newest state if this member is the only voter and leads:
     /// then every acknowledged write is published here. `None` if a read needs
     /// the other members.
     pub(crate) fn sole_leader_snapshot(&self) -> Result<Option<Snapshot>, StoreError> {
-        if let Some(error) = self.ended_tx.borrow().clone() {
+        if let Some(error) = self.stop_reason_tx.borrow().clone() {
             return Err(error);
         }
-        // The lock covers members and leadership: a change of the group is
-        // published before it can end the leadership.
+
+        // Keep the view locked while the leadership is checked. A membership change is published
+        // in the view before it can end this member's leadership.
         let view = self.view.read();
-        let alone = view.applied.members.is_single() && self.leadership_tx.borrow().is_leader;
-        Ok(alone.then(|| view.snapshot.clone()))
+        let is_sole_leader =
+            view.applied.members.is_single() && self.leadership_tx.borrow().is_leader;
+        if !is_sole_leader {
+            return Ok(None);
+        }
+        Ok(Some(view.snapshot.clone()))
     }
 
     /// Sets the reason why requests fail from now on, unless it is set already.
-    pub(crate) fn end(&self, why: StoreError) {
-        self.ended_tx.send_if_modified(|end| end.is_none().then(|| *end = Some(why)).is_some());
+    pub(crate) fn set_stop_reason(&self, reason: StoreError) {
+        self.stop_reason_tx.send_if_modified(|stop_reason| {
+            if stop_reason.is_some() {
+                return false;
+            }
+            *stop_reason = Some(reason);
+            true
+        });
     }
 
     /// Reason why requests fail from now on.
-    pub(crate) fn ended(&self) -> StoreError {
-        self.ended_tx.borrow().clone().unwrap_or(StoreError::Closed)
+    pub(crate) fn stop_reason(&self) -> StoreError {
+        self.stop_reason_tx.borrow().clone().unwrap_or(StoreError::Closed)
     }
 
     /// Drops the history up to `revision`.
-    pub(crate) fn compact(&self, revision: Revision) -> Result<(), StoreError> {
+    pub(crate) fn compact_history(&self, revision: Revision) -> Result<(), StoreError> {
         let mut view = self.view.write();
-        view.history.check(revision)?;
+        view.history.check_in_window(revision)?;
         skiff_panics::fatal(|| view.history.drop_through(revision));
         Ok(())
     }
 
     /// Keeps `snapshot` for a while. Returns whether it is the only one: then
     /// the caller must start [`unpin_in_time`].
-    pub(crate) fn pin(&self, snapshot: &Snapshot) -> bool {
+    pub(crate) fn pin_snapshot(&self, snapshot: &Snapshot) -> bool {
         let now = Instant::now();
         let mut pins = self.pins.lock();
-        let is_only = pins.is_empty();
-        pins.retain(|(at, pinned)| {
-            now.duration_since(*at) < MAX_PIN_AGE && pinned.revision != snapshot.revision
-        });
+        let is_first_pin = pins.is_empty();
+
+        // Drop the expired pins and an older pin of the same revision. If the list is still
+        // full, also drop the oldest pin.
+        pins.retain(|pin| !pin.is_expired(now) && pin.snapshot.revision != snapshot.revision);
         if pins.len() >= MAX_PINS {
             pins.pop_front();
         }
-        pins.push_back((now, snapshot.clone()));
-        is_only
+
+        pins.push_back(PinnedSnapshot { pinned_at: now, snapshot: snapshot.clone() });
+        is_first_pin
     }
 
     /// Drops expired snapshots. Returns the time at which the next one expires.
-    fn unpin(&self) -> Option<Instant> {
+    fn drop_expired_pins(&self) -> Option<Instant> {
         let now = Instant::now();
         let mut pins = self.pins.lock();
-        pins.retain(|(at, _)| now.duration_since(*at) < MAX_PIN_AGE);
-        pins.front().map(|(at, _)| skiff_clock::after(*at, MAX_PIN_AGE))
+        pins.retain(|pin| !pin.is_expired(now));
+
+        let oldest_pin = pins.front()?;
+        Some(skiff_clock::after(oldest_pin.pinned_at, MAX_PIN_AGE))
     }
 
     /// Returns the state at `revision`: the newest, a pinned one, or one
@@ -225,34 +261,44 @@ impl Shared {
         if revision == newest.revision {
             return Ok(newest);
         }
-        let now = Instant::now();
-        let pinned = self
-            .pins
-            .lock()
-            .iter()
-            .find(|(at, pinned)| {
-                pinned.revision == revision && now.duration_since(*at) < MAX_PIN_AGE
-            })
-            .map(|(_, pinned)| pinned.clone());
-        match pinned {
-            Some(pinned) => Ok(pinned),
-            None => self.rebuild(newest, revision),
+        if let Some(pinned) = self.find_pinned_snapshot(revision) {
+            return Ok(pinned);
         }
+        self.rewind_snapshot(newest, revision)
     }
 
-    fn rebuild(&self, mut snapshot: Snapshot, revision: Revision) -> Result<Snapshot, StoreError> {
+    /// Returns the pinned snapshot of `revision`, unless there is none or it has expired.
+    fn find_pinned_snapshot(&self, revision: Revision) -> Option<Snapshot> {
+        let now = Instant::now();
+        let pins = self.pins.lock();
+        let pin =
+            pins.iter().find(|pin| pin.snapshot.revision == revision && !pin.is_expired(now))?;
+        Some(pin.snapshot.clone())
+    }
+
+    /// Takes `snapshot` back to the earlier revision `target`, by undoing the events in between.
+    fn rewind_snapshot(
+        &self,
+        mut snapshot: Snapshot,
+        target: Revision,
+    ) -> Result<Snapshot, StoreError> {
         loop {
-            // In steps, so that a long window does not block writers. The
-            // window may lose its oldest part meanwhile, so each step checks it
-            // again.
-            let step = self.view.read().history.before(snapshot.revision, revision, UNDO_STEP)?;
-            let Some(oldest) = step.last() else {
-                snapshot.revision = revision;
+            // Copy only some events at a time, so that a long history does not block the driver.
+            // The history may drop its oldest events in the meantime, so each step can fail.
+            let events = self.view.read().history.events_newest_first(
+                snapshot.revision,
+                target,
+                EVENTS_PER_UNDO_STEP,
+            )?;
+            let Some(oldest_event) = events.last() else {
+                snapshot.revision = target;
                 return Ok(snapshot);
             };
-            let below = Revision(oldest.revision.0 - 1);
-            step.iter().for_each(|event| state_machine::undo(&mut snapshot.entries, event));
-            snapshot.revision = below;
+
+            for event in &events {
+                state_machine::undo_event(&mut snapshot.entries, event);
+            }
+            snapshot.revision = Revision(oldest_event.revision.0 - 1);
         }
     }
 }
@@ -263,7 +309,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn pinned_snapshots_expire_without_further_pins() {
-        let members = Arc::new(Members::single(1));
+        let members = Arc::new(Members::with_single_voter(1));
         let shared = Arc::new(Shared::new(View {
             snapshot: Snapshot::new(Entries::new(), Revision(0)),
             digest: 0,
@@ -271,16 +317,16 @@ mod tests {
             applied: Applied { position: Position::default(), members },
             history: History::new(Revision(0), Duration::ZERO, 0),
         }));
-        assert!(shared.pin(&Snapshot::new(Entries::new(), Revision(1))));
-        let ending = tokio::spawn(unpin_in_time(Arc::downgrade(&shared)));
+        assert!(shared.pin_snapshot(&Snapshot::new(Entries::new(), Revision(1))));
+        let expiry_task = tokio::spawn(drop_pins_as_they_expire(Arc::downgrade(&shared)));
         tokio::time::sleep(MAX_PIN_AGE / 2).await;
-        assert!(!shared.pin(&Snapshot::new(Entries::new(), Revision(2))));
+        assert!(!shared.pin_snapshot(&Snapshot::new(Entries::new(), Revision(2))));
         tokio::time::sleep(MAX_PIN_AGE * 3 / 4).await;
         assert_eq!(shared.pins.lock().len(), 1, "the second one has time left");
-        ending.await.unwrap();
+        expiry_task.await.unwrap();
         assert!(shared.pins.lock().is_empty());
         assert!(
-            shared.pin(&Snapshot::new(Entries::new(), Revision(3))),
+            shared.pin_snapshot(&Snapshot::new(Entries::new(), Revision(3))),
             "the next pin starts another task"
         );
     }

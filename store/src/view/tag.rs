@@ -8,37 +8,46 @@ use crate::types::Event;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Tag {
     /// The text up to the value: `"name":"`.
-    pub(super) lead: String,
+    pub(super) prefix: String,
     pub(super) value: Vec<u8>,
 }
 
 impl Tag {
     /// `None` unless both are printable ASCII that JSON writes without an escape.
     pub fn new(name: &str, value: &str) -> Option<Self> {
-        let is_plain = |byte: u8| byte.is_ascii_graphic() && !b"\"\\".contains(&byte);
-        let tag = || Self { lead: format!("\"{name}\":\""), value: value.into() };
-        name.bytes().chain(value.bytes()).all(is_plain).then(tag)
+        let needs_no_escape = |byte: u8| byte.is_ascii_graphic() && byte != b'"' && byte != b'\\';
+        if !name.bytes().all(needs_no_escape) || !value.bytes().all(needs_no_escape) {
+            return None;
+        }
+        Some(Self { prefix: format!("\"{name}\":\""), value: value.into() })
     }
 
     /// Whether the JSON has this member.
     pub fn is_in(&self, json: &[u8]) -> bool {
-        values(&self.lead, json).any(|value| value == self.value)
+        field_values(&self.prefix, json).any(|value| value == self.value)
     }
 
     /// Whether the old or the new value of a change has this member.
-    pub(super) fn is_on(&self, event: &Event) -> bool {
-        values_on(&self.lead, event).any(|value| value == self.value)
+    pub(super) fn matches_event(&self, event: &Event) -> bool {
+        field_values_in_event(&self.prefix, event).any(|value| value == self.value)
     }
 }
 
-/// The values of the members that begin with `lead`, before and after a change.
-pub(super) fn values_on<'a>(lead: &'a str, event: &'a Event) -> impl Iterator<Item = &'a [u8]> {
-    event.entry.iter().chain(&event.previous).flat_map(|entry| values(lead, &entry.value))
+/// The values of the members that begin with `prefix`, before and after a change.
+pub(super) fn field_values_in_event<'a>(
+    prefix: &'a str,
+    event: &'a Event,
+) -> impl Iterator<Item = &'a [u8]> {
+    let new_and_old_entry = event.entry.iter().chain(&event.previous);
+    new_and_old_entry.flat_map(|entry| field_values(prefix, &entry.value))
 }
 
-fn values<'a>(lead: &'a str, json: &'a [u8]) -> impl Iterator<Item = &'a [u8]> {
-    let rests = memmem::find_iter(json, lead).map(|at| &json[at + lead.len()..]);
-    rests.filter_map(|rest| rest.get(..memchr::memchr(b'"', rest)?))
+fn field_values<'a>(prefix: &'a str, json: &'a [u8]) -> impl Iterator<Item = &'a [u8]> {
+    memmem::find_iter(json, prefix).filter_map(move |prefix_start| {
+        let after_prefix = &json[prefix_start + prefix.len()..];
+        let closing_quote = memchr::memchr(b'"', after_prefix)?;
+        after_prefix.get(..closing_quote)
+    })
 }
 
 #[cfg(test)]

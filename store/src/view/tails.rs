@@ -11,11 +11,11 @@ use super::history::event_bytes;
 use crate::types::{Event, KeyRange, Revision};
 
 /// Events for each collection: the smallest size of Kubernetes' watch cache.
-const KEPT: usize = 100;
+const MAX_EVENTS_PER_TAIL: usize = 100;
 
 #[derive(Debug)]
 pub(super) struct Tails {
-    collections: BTreeMap<String, Tail>,
+    collections: BTreeMap<String, CollectionTail>,
     /// Nothing is known of the events up to this revision.
     floor: Revision,
     bytes: usize,
@@ -23,7 +23,7 @@ pub(super) struct Tails {
 
 /// All events of a collection between `floor` and the window.
 #[derive(Debug)]
-struct Tail {
+struct CollectionTail {
     events: VecDeque<Arc<Event>>,
     floor: Revision,
     bytes: usize,
@@ -36,49 +36,78 @@ impl Tails {
 
     /// Takes an event that leaves the window. The largest tail shrinks to fit `max_bytes`.
     pub(super) fn push(&mut self, event: Arc<Event>, max_bytes: usize) {
-        let Some(name) = collection(event.key()) else { return };
+        // Find or create the tail of the event's collection. The lookup comes first, so that the
+        // name is copied only for a new tail.
+        let Some(name) = collection_prefix(event.key()) else { return };
         let tail = match self.collections.get_mut(name) {
             Some(tail) => tail,
             None => {
-                let empty = Tail { events: VecDeque::new(), floor: self.floor, bytes: 0 };
+                let empty = CollectionTail { events: VecDeque::new(), floor: self.floor, bytes: 0 };
                 self.collections.entry(name.to_owned()).or_insert(empty)
             }
         };
-        tail.bytes += event_bytes(&event);
-        self.bytes += event_bytes(&event);
+
+        // Append the event.
+        let bytes = event_bytes(&event);
+        tail.bytes += bytes;
+        self.bytes += bytes;
         tail.events.push_back(event);
-        if tail.events.len() > KEPT {
-            self.bytes -= tail.pop();
+
+        // Enforce the limit on the length of this tail, and the limit on the size of all tails.
+        if tail.events.len() > MAX_EVENTS_PER_TAIL {
+            self.bytes -= tail.drop_oldest_event();
         }
         while self.bytes > max_bytes
             && let Some(largest) = self.collections.values_mut().max_by_key(|tail| tail.bytes)
         {
-            self.bytes -= largest.pop();
+            self.bytes -= largest.drop_oldest_event();
         }
     }
 
     /// The events of `range` between `revision` and the window. `None` if some may be missing.
-    pub(super) fn after(&self, range: &KeyRange, revision: Revision) -> Option<Vec<Arc<Event>>> {
-        let name = collection(&range.start)?;
-        let tail = self.collections.get(name);
-        let is_inside = *range.end.as_ref()? <= KeyRange::prefix(name).end?;
-        let is_complete = is_inside && revision >= tail.map_or(self.floor, |tail| tail.floor);
-        let events = tail.into_iter().flat_map(|tail| &tail.events);
-        let events = events.filter(|it| it.revision > revision && range.contains(it.key()));
-        is_complete.then(|| events.cloned().collect())
+    pub(super) fn events_after(
+        &self,
+        range: &KeyRange,
+        revision: Revision,
+    ) -> Option<Vec<Arc<Event>>> {
+        // The range must lie within one collection.
+        let name = collection_prefix(&range.start)?;
+        let range_end = range.end.as_ref()?;
+        let collection_end = KeyRange::prefix(name).end?;
+        if *range_end > collection_end {
+            return None;
+        }
+
+        // A collection without a tail has had no event between `self.floor` and the window.
+        let Some(tail) = self.collections.get(name) else {
+            return if revision >= self.floor { Some(Vec::new()) } else { None };
+        };
+        if revision < tail.floor {
+            return None;
+        }
+
+        let mut events = Vec::new();
+        for event in &tail.events {
+            if event.revision > revision && range.contains(event.key()) {
+                events.push(event.clone());
+            }
+        }
+        Some(events)
     }
 }
 
-impl Tail {
+impl CollectionTail {
     /// Drops the oldest event, and returns its size.
-    fn pop(&mut self) -> usize {
+    fn drop_oldest_event(&mut self) -> usize {
         let Some(event) = self.events.pop_front() else { return 0 };
         self.floor = event.revision;
-        self.bytes -= event_bytes(&event);
-        event_bytes(&event)
+        let freed_bytes = event_bytes(&event);
+        self.bytes -= freed_bytes;
+        freed_bytes
     }
 }
 
-fn collection(key: &str) -> Option<&str> {
-    key.get(..=key.match_indices('/').nth(2)?.0)
+fn collection_prefix(key: &str) -> Option<&str> {
+    let (third_slash, _) = key.match_indices('/').nth(2)?;
+    key.get(..=third_slash)
 }

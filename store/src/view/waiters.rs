@@ -15,30 +15,34 @@ use super::tag::{self, Tag};
 use crate::types::{Event, Key, KeyRange, Revision};
 
 /// Tells the revision before the first event that concerns a sleeping watch.
-pub(super) type Woken = watch::Receiver<Option<Revision>>;
-type Wake = watch::Sender<Option<Revision>>;
+pub(super) type WakeReceiver = watch::Receiver<Option<Revision>>;
+type WakeSender = watch::Sender<Option<Revision>>;
 
 /// Channels that may be added before the first search for those of ended watches.
-const SPARE: usize = 256;
+const MIN_CHANNELS_BETWEEN_CLEANUPS: usize = 256;
 
 /// The watches that have seen all events up to `revision`, and wait for more.
 pub(crate) struct Waiters {
     revision: Revision,
-    places: HashMap<Key, Place>,
+    channels_by_path: HashMap<Key, PathChannels>,
     /// Channels that may be added before the next search.
-    room: usize,
+    channels_until_cleanup: usize,
 }
 
 #[derive(Default)]
-struct Place {
-    untagged: Option<Wake>,
+struct PathChannels {
+    untagged: Option<WakeSender>,
     /// By the two parts of the tag.
-    tagged: HashMap<String, HashMap<Vec<u8>, Wake>>,
+    tagged: HashMap<String, HashMap<Vec<u8>, WakeSender>>,
 }
 
 impl Waiters {
     pub(crate) fn new(history: &History) -> Self {
-        Self { revision: history.newest(), places: HashMap::new(), room: SPARE }
+        Self {
+            revision: history.newest_revision(),
+            channels_by_path: HashMap::new(),
+            channels_until_cleanup: MIN_CHANNELS_BETWEEN_CLEANUPS,
+        }
     }
 
     /// The revision that a watch has reached while nothing wakes it.
@@ -47,82 +51,107 @@ impl Waiters {
     }
 
     /// Adds a watch that has reached [`Self::revision`].
-    pub(super) fn join(&mut self, place: &Key, tag: Option<&Tag>) -> Woken {
-        if self.room == 0 {
-            self.forget_ended();
+    pub(super) fn register_watch(&mut self, path: &Key, tag: Option<&Tag>) -> WakeReceiver {
+        if self.channels_until_cleanup == 0 {
+            self.remove_unused_channels();
         }
-        let new = || {
-            self.room -= 1;
-            Wake::new(None)
+
+        // Share the channel of the watches with the same path and tag, or create that channel.
+        let new_channel = || {
+            self.channels_until_cleanup -= 1;
+            WakeSender::new(None)
         };
-        let place = self.places.entry(place.clone()).or_default();
-        let Some(Tag { lead, value }) = tag.cloned() else {
-            return place.untagged.get_or_insert_with(new).subscribe();
+        let channels = self.channels_by_path.entry(path.clone()).or_default();
+        let wake_tx = match tag {
+            None => channels.untagged.get_or_insert_with(new_channel),
+            Some(tag) => {
+                let channels_by_value = channels.tagged.entry(tag.prefix.clone()).or_default();
+                channels_by_value.entry(tag.value.clone()).or_insert_with(new_channel)
+            }
         };
-        place.tagged.entry(lead).or_default().entry(value).or_insert_with(new).subscribe()
+        wake_tx.subscribe()
     }
 
-    fn forget_ended(&mut self) {
-        self.places.retain(|_, place| {
-            place.untagged.take_if(|wake_tx| wake_tx.is_closed());
-            for values in place.tagged.values_mut() {
-                values.retain(|_, wake_tx| !wake_tx.is_closed());
+    fn remove_unused_channels(&mut self) {
+        self.channels_by_path.retain(|_, channels| {
+            channels.untagged.take_if(|wake_tx| wake_tx.is_closed());
+            for channels_by_value in channels.tagged.values_mut() {
+                channels_by_value.retain(|_, wake_tx| !wake_tx.is_closed());
             }
-            place.channels().next().is_some()
+            channels.all_senders().next().is_some()
         });
-        self.room = SPARE + self.places.values().flat_map(Place::channels).count();
+
+        // The more channels remain, the longer a clean-up takes, so do it less often.
+        let remaining = self.channels_by_path.values().flat_map(PathChannels::all_senders).count();
+        self.channels_until_cleanup = MIN_CHANNELS_BETWEEN_CLEANUPS + remaining;
     }
 
     /// Wakes the watches of the new events in `history`, and moves the others past them.
-    pub(crate) fn wake(&mut self, history: &History) {
-        let before = std::mem::replace(&mut self.revision, history.newest());
-        let wake = |wake_tx: &Wake| _ = wake_tx.send_replace(Some(before));
-        if history.check(before).is_err() {
-            // The missing events may concern any place.
-            return std::mem::take(&mut self.places)
-                .values()
-                .flat_map(Place::channels)
-                .for_each(wake);
+    pub(crate) fn wake_affected_watches(&mut self, history: &History) {
+        let previous_revision = self.revision;
+        self.revision = history.newest_revision();
+
+        // If some new events have already left the history, they may affect any watch.
+        if history.check_in_window(previous_revision).is_err() {
+            let all_channels = std::mem::take(&mut self.channels_by_path);
+            for wake_tx in all_channels.values().flat_map(PathChannels::all_senders) {
+                wake_tx.send_replace(Some(previous_revision));
+            }
+            return;
         }
-        for event in history.after(before) {
-            for name in places_of(event.key()) {
-                if let Some(place) = self.places.get_mut(name) {
-                    place.take_concerned(event, wake);
+
+        // An event affects the watches of its key and of each directory above the key.
+        for event in history.events_after(previous_revision) {
+            for path in paths_containing(event.key()) {
+                if let Some(channels) = self.channels_by_path.get_mut(path) {
+                    channels.wake_and_remove(event, previous_revision);
                 }
             }
         }
     }
 }
 
-impl Place {
-    fn channels(&self) -> impl Iterator<Item = &Wake> {
+impl PathChannels {
+    fn all_senders(&self) -> impl Iterator<Item = &WakeSender> {
         self.untagged.iter().chain(self.tagged.values().flat_map(HashMap::values))
     }
 
-    fn take_concerned(&mut self, event: &Event, wake: impl Fn(&Wake)) {
-        self.untagged.take().inspect(&wake);
-        for (lead, values) in &mut self.tagged {
-            for value in tag::values_on(lead, event) {
-                values.remove(value).inspect(&wake);
+    /// Wakes the watches without a tag, and the watches whose tag is in `event`. Removes their
+    /// channels, because each channel is used only once.
+    fn wake_and_remove(&mut self, event: &Event, resume_after: Revision) {
+        if let Some(wake_tx) = self.untagged.take() {
+            wake_tx.send_replace(Some(resume_after));
+        }
+        for (prefix, channels_by_value) in &mut self.tagged {
+            for value in tag::field_values_in_event(prefix, event) {
+                if let Some(wake_tx) = channels_by_value.remove(value) {
+                    wake_tx.send_replace(Some(resume_after));
+                }
             }
         }
     }
 }
 
 /// The place at which a watch of `range` sleeps.
-pub(super) fn place_of(range: &KeyRange) -> Key {
+pub(super) fn watch_path_for_range(range: &KeyRange) -> Key {
     if *range == KeyRange::one(&range.start) {
         return range.start.clone();
     }
-    let holds_range = |place: &&str| {
-        place.ends_with('/') && range.end.is_some() && range.end <= KeyRange::prefix(place).end
-    };
-    places_of(&range.start).filter(holds_range).last().unwrap_or_default().into()
+
+    // The candidates go from wide to narrow. The root, which is the empty path, always fits.
+    let mut narrowest = "";
+    for path in paths_containing(&range.start) {
+        let is_directory = path.ends_with('/');
+        if is_directory && range.end.is_some() && range.end <= KeyRange::prefix(path).end {
+            narrowest = path;
+        }
+    }
+    Key::from(narrowest)
 }
 
 /// The root, each directory above a key, and the key.
-fn places_of(key: &str) -> impl Iterator<Item = &str> {
-    let directories = memchr::memchr_iter(b'/', key.as_bytes()).map(|at| &key[..=at]);
+fn paths_containing(key: &str) -> impl Iterator<Item = &str> {
+    let directories = memchr::memchr_iter(b'/', key.as_bytes()).map(|slash| &key[..=slash]);
     once("").chain(directories).chain(once(key))
 }
 
@@ -135,8 +164,13 @@ mod tests {
     use crate::types::Entry;
 
     /// Commits one change of `key` from the first value to the second.
-    fn write(waiters: &mut Waiters, history: &mut History, key: &str, values: [Option<&str>; 2]) {
-        let revision = Revision(history.newest().0 + 1);
+    fn commit_change(
+        waiters: &mut Waiters,
+        history: &mut History,
+        key: &str,
+        values: [Option<&str>; 2],
+    ) {
+        let revision = Revision(history.newest_revision().0 + 1);
         let [previous, entry] = values.map(|value| {
             let key = key.into();
             let value = value?.to_owned().into();
@@ -145,11 +179,11 @@ mod tests {
             Some(Arc::new(entry))
         });
         history.push(vec![Arc::new(Event { revision, entry, previous })], Duration::ZERO);
-        waiters.wake(history);
+        waiters.wake_affected_watches(history);
     }
 
     #[test]
-    fn a_range_sleeps_at_the_narrowest_place_that_holds_it() {
+    fn a_watch_waits_under_the_narrowest_path_that_contains_its_range() {
         let between = |start: &str, end: Option<&str>| KeyRange {
             start: start.into(),
             end: end.map(Key::from),
@@ -164,8 +198,8 @@ mod tests {
             (between("/a/b/", Some("/a/c")), "/a/"),
             (between("/a/b/", None), ""),
         ];
-        for (range, place) in cases {
-            assert_eq!(&*place_of(&range), place, "{range:?}");
+        for (range, path) in cases {
+            assert_eq!(&*watch_path_for_range(&range), path, "{range:?}");
         }
     }
 
@@ -182,33 +216,41 @@ mod tests {
             ("/pods/", Some("c"), None),
             ("/pods/other/", Some("a"), None),
         ];
-        let woken = watches.map(|(place, node, _)| {
-            waiters.join(&place.into(), node.and_then(|node| Tag::new("node", node)).as_ref())
+        let woken = watches.map(|(path, node, _)| {
+            waiters
+                .register_watch(&path.into(), node.and_then(|node| Tag::new("node", node)).as_ref())
         });
         let on_a = Some(r#"{"node":"a"}"#);
         let on_b = Some(r#"{"node":"b"}"#);
-        write(&mut waiters, &mut history, "/nodes/ab", [None, on_a]);
-        write(&mut waiters, &mut history, "/nodes/a", [None, on_a]);
-        write(&mut waiters, &mut history, "/pods/default/1", [None, Some("{}")]);
-        write(&mut waiters, &mut history, "/pods/default/1", [Some("{}"), on_a]);
-        write(&mut waiters, &mut history, "/pods/default/2", [on_b, None]);
-        let reached = || woken.each_ref().map(|woken_rx| woken_rx.borrow().map(|it| it.0));
+        commit_change(&mut waiters, &mut history, "/nodes/ab", [None, on_a]);
+        commit_change(&mut waiters, &mut history, "/nodes/a", [None, on_a]);
+        commit_change(&mut waiters, &mut history, "/pods/default/1", [None, Some("{}")]);
+        commit_change(&mut waiters, &mut history, "/pods/default/1", [Some("{}"), on_a]);
+        commit_change(&mut waiters, &mut history, "/pods/default/2", [on_b, None]);
+        let reached =
+            || woken.each_ref().map(|woken_rx| woken_rx.borrow().map(|revision| revision.0));
         assert_eq!(reached(), watches.map(|(.., expected)| expected));
 
         history.drop_through(Revision(9));
-        waiters.wake(&history);
+        waiters.wake_affected_watches(&history);
         assert_eq!(reached(), watches.map(|(.., expected)| expected.or(Some(5))));
     }
 
     #[test]
     fn ended_watches_are_forgotten_without_a_write() {
         let mut waiters = Waiters::new(&History::new(Revision(0), Duration::MAX, usize::MAX));
-        let alive = waiters.join(&"/alive".into(), None);
-        for number in 0..10 * SPARE {
-            waiters.join(&format!("/{number}").into(), None);
-            waiters.join(&"/".into(), Tag::new("n", &number.to_string()).as_ref());
+        let alive = waiters.register_watch(&"/alive".into(), None);
+        for number in 0..10 * MIN_CHANNELS_BETWEEN_CLEANUPS {
+            waiters.register_watch(&format!("/{number}").into(), None);
+            waiters.register_watch(&"/".into(), Tag::new("n", &number.to_string()).as_ref());
         }
-        assert!(waiters.places.values().flat_map(Place::channels).count() < 2 * SPARE);
-        assert!(waiters.places.len() < 2 * SPARE && alive.has_changed().is_ok());
+        assert!(
+            waiters.channels_by_path.values().flat_map(PathChannels::all_senders).count()
+                < 2 * MIN_CHANNELS_BETWEEN_CLEANUPS
+        );
+        assert!(
+            waiters.channels_by_path.len() < 2 * MIN_CHANNELS_BETWEEN_CLEANUPS
+                && alive.has_changed().is_ok()
+        );
     }
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use super::frame::{
     Kind, Reader, WireError, frame, open_frame, put_bytes, put_u32, put_u64, put_value,
 };
-use crate::encryption::{Cipher, ENCRYPTION_BYTES, EncryptionError};
+use crate::encryption::{Cipher, ENCRYPTION_OVERHEAD_BYTES, EncryptionError};
 use crate::types::{Draft, Entry, Event, Revision};
 
 /// Frames one draft for etcd, which stores the entry's revisions itself.
@@ -28,10 +28,10 @@ pub(crate) fn encode_draft(
 pub(crate) fn decode_draft(key: &str, bytes: &[u8], cipher: &Cipher) -> Result<Draft, WireError> {
     let mut reader = open_frame(Kind::Draft, bytes)?;
     let encrypted = reader.flag()?;
-    let revision_at = Some(reader.u32()?).filter(|at| *at != u32::MAX);
+    let revision_at = Some(reader.u32()?).filter(|offset| *offset != u32::MAX);
     let bytes = reader.value(key, encrypted, cipher)?;
-    reader.end()?;
-    if revision_at.is_some_and(|at| at as usize > bytes.len()) {
+    reader.expect_end()?;
+    if revision_at.is_some_and(|offset| offset as usize > bytes.len()) {
         return Err(WireError::Invalid("revision hole outside the value"));
     }
     Ok(Draft { bytes, revision_at, encrypted })
@@ -46,16 +46,18 @@ pub(crate) fn encode_entry(entry: &Entry, cipher: &Cipher) -> Result<Vec<u8>, En
 
 /// Length of the result of [`encode_entry`], without encoding.
 pub(crate) fn entry_frame_len(entry: &Entry) -> usize {
-    const FIXED: usize = 2 + (4 + 8 + 8 + 1 + 4) + 4;
-    let overhead = if entry.encrypted { ENCRYPTION_BYTES } else { 0 };
-    FIXED + entry.key.len() + entry.value.len() + overhead
+    // The version and the kind, then the key's length, two revisions, the flag `encrypted` and
+    // the value's length, and finally the checksum.
+    const FIXED_BYTES: usize = 2 + (4 + 8 + 8 + 1 + 4) + 4;
+    let overhead = if entry.encrypted { ENCRYPTION_OVERHEAD_BYTES } else { 0 };
+    FIXED_BYTES + entry.key.len() + entry.value.len() + overhead
 }
 
 /// Reads one live entry.
 pub(crate) fn decode_entry(bytes: &[u8], cipher: &Cipher) -> Result<Entry, WireError> {
     let mut reader = open_frame(Kind::Entry, bytes)?;
-    let entry = entry(&mut reader, cipher)?;
-    reader.end()?;
+    let entry = read_entry(&mut reader, cipher)?;
+    reader.expect_end()?;
     Ok(entry)
 }
 
@@ -67,25 +69,25 @@ pub(crate) fn decode_plain_entry(bytes: &[u8]) -> Result<Option<Entry>, WireErro
     let modified = Revision(reader.u64()?);
     let encrypted = reader.flag()?;
     let value = reader.bytes()?.to_vec().into();
-    reader.end()?;
+    reader.expect_end()?;
     Ok((!encrypted).then_some(Entry { key, value, created, modified, encrypted }))
 }
 
-/// Frames one event of the history window, the `nth` of `of` at its revision.
+/// Frames one event of the history window, the `index` of `count` at its revision.
 pub(crate) fn encode_event(
     event: &Event,
-    nth: u32,
-    of: u32,
+    index: u32,
+    count: u32,
     cipher: &Cipher,
 ) -> Result<Vec<u8>, EncryptionError> {
     let mut result = Ok(());
     let frame = frame(Kind::Event, |out| {
         put_u64(out, event.revision.0);
-        put_u32(out, nth);
-        put_u32(out, of);
-        for side in [&event.entry, &event.previous] {
-            out.push(u8::from(side.is_some()));
-            if let (Some(entry), Ok(())) = (side, &result) {
+        put_u32(out, index);
+        put_u32(out, count);
+        for version in [&event.entry, &event.previous] {
+            out.push(u8::from(version.is_some()));
+            if let (Some(entry), Ok(())) = (version, &result) {
                 result = put_entry(out, entry, cipher);
             }
         }
@@ -97,18 +99,18 @@ pub(crate) fn encode_event(
 pub(crate) fn decode_event(bytes: &[u8], cipher: &Cipher) -> Result<(Event, u32, u32), WireError> {
     let mut reader = open_frame(Kind::Event, bytes)?;
     let revision = Revision(reader.u64()?);
-    let nth = reader.u32()?;
-    let of = reader.u32()?;
-    let mut side = || -> Result<_, WireError> {
-        Ok(if reader.flag()? { Some(Arc::new(entry(&mut reader, cipher)?)) } else { None })
+    let index = reader.u32()?;
+    let count = reader.u32()?;
+    let mut read_optional_entry = || -> Result<_, WireError> {
+        Ok(if reader.flag()? { Some(Arc::new(read_entry(&mut reader, cipher)?)) } else { None })
     };
-    let entry = side()?;
-    let previous = side()?;
-    reader.end()?;
+    let entry = read_optional_entry()?;
+    let previous = read_optional_entry()?;
+    reader.expect_end()?;
     if entry.is_none() && previous.is_none() {
         return Err(WireError::Invalid("an event without a before and an after"));
     }
-    Ok((Event { revision, entry, previous }, nth, of))
+    Ok((Event { revision, entry, previous }, index, count))
 }
 
 fn put_entry(out: &mut Vec<u8>, entry: &Entry, cipher: &Cipher) -> Result<(), EncryptionError> {
@@ -119,7 +121,7 @@ fn put_entry(out: &mut Vec<u8>, entry: &Entry, cipher: &Cipher) -> Result<(), En
     put_value(out, &entry.key, &entry.value, entry.encrypted, cipher)
 }
 
-fn entry(reader: &mut Reader<'_>, cipher: &Cipher) -> Result<Entry, WireError> {
+fn read_entry(reader: &mut Reader<'_>, cipher: &Cipher) -> Result<Entry, WireError> {
     let key = reader.key()?;
     let created = Revision(reader.u64()?);
     let modified = Revision(reader.u64()?);

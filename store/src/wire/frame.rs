@@ -64,7 +64,7 @@ pub(crate) fn open_frame(kind: Kind, bytes: &[u8]) -> Result<Reader<'_>, WireErr
         return Err(WireError::Checksum);
     }
     match content {
-        [VERSION, found, body @ ..] if *found == kind as u8 => Ok(Reader(body)),
+        [VERSION, actual_kind, body @ ..] if *actual_kind == kind as u8 => Ok(Reader(body)),
         [VERSION, _, ..] => Err(WireError::Invalid("unexpected kind")),
         [version, ..] => Err(WireError::Version(*version)),
         [] => Err(WireError::Length),
@@ -118,13 +118,13 @@ impl<'a> Reader<'a> {
         Self(bytes)
     }
 
-    fn take(&mut self, len: usize) -> Result<&'a [u8], WireError> {
+    fn take_bytes(&mut self, len: usize) -> Result<&'a [u8], WireError> {
         let (head, rest) = self.0.split_at_checked(len).ok_or(WireError::Length)?;
         self.0 = rest;
         Ok(head)
     }
 
-    fn array<const N: usize>(&mut self) -> Result<[u8; N], WireError> {
+    fn take_array<const N: usize>(&mut self) -> Result<[u8; N], WireError> {
         let (head, rest) = self.0.split_first_chunk::<N>().ok_or(WireError::Length)?;
         self.0 = rest;
         Ok(*head)
@@ -132,22 +132,22 @@ impl<'a> Reader<'a> {
 
     /// Reads a byte.
     pub(crate) fn u8(&mut self) -> Result<u8, WireError> {
-        Ok(self.array::<1>()?[0])
+        Ok(self.take_array::<1>()?[0])
     }
 
     /// Reads a 32-bit number.
     pub(crate) fn u32(&mut self) -> Result<u32, WireError> {
-        self.array().map(u32::from_le_bytes)
+        self.take_array().map(u32::from_le_bytes)
     }
 
     /// Reads a 64-bit number.
     pub(crate) fn u64(&mut self) -> Result<u64, WireError> {
-        self.array().map(u64::from_le_bytes)
+        self.take_array().map(u64::from_le_bytes)
     }
 
     /// Reads a 128-bit number.
     pub(crate) fn u128(&mut self) -> Result<u128, WireError> {
-        self.array().map(u128::from_le_bytes)
+        self.take_array().map(u128::from_le_bytes)
     }
 
     /// Reads a boolean.
@@ -169,7 +169,7 @@ impl<'a> Reader<'a> {
     /// Reads a length and the bytes.
     pub(crate) fn bytes(&mut self) -> Result<&'a [u8], WireError> {
         let len = self.u32()? as usize;
-        self.take(len)
+        self.take_bytes(len)
     }
 
     /// Reads a length and the text.
@@ -199,7 +199,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Checks that all bytes were read.
-    pub(crate) fn end(self) -> Result<(), WireError> {
+    pub(crate) fn expect_end(self) -> Result<(), WireError> {
         if self.0.is_empty() { Ok(()) } else { Err(WireError::Length) }
     }
 }

@@ -19,7 +19,8 @@ pub(crate) struct Batch {
 /// Encodes one transaction and encrypts the values marked for it. This runs on the
 /// caller's task, so that encryption never queues up behind the log.
 pub(crate) fn encode_txn(txn: &Txn, cipher: &Cipher) -> Result<Vec<u8>, EncryptionError> {
-    let mut out = Vec::with_capacity(64 + txn.writes.iter().map(write_bytes).sum::<usize>());
+    let mut out =
+        Vec::with_capacity(64 + txn.writes.iter().map(estimated_write_bytes).sum::<usize>());
     put_u32(&mut out, txn.compares.len() as u32);
     for compare in &txn.compares {
         match compare {
@@ -88,7 +89,7 @@ pub(crate) fn decode_batch(bytes: &[u8], cipher: &Cipher) -> Result<Batch, WireE
     for _ in 0..count {
         txns.push(decode_txn(reader.bytes()?, cipher)?);
     }
-    reader.end()?;
+    reader.expect_end()?;
     Ok(Batch { origin, seq, txns })
 }
 
@@ -111,9 +112,9 @@ pub(crate) fn decode_txn(bytes: &[u8], cipher: &Cipher) -> Result<Txn, WireError
         txn.writes.push(match tag {
             1 => {
                 let encrypted = reader.flag()?;
-                let revision_at = Some(reader.u32()?).filter(|at| *at != u32::MAX);
+                let revision_at = Some(reader.u32()?).filter(|offset| *offset != u32::MAX);
                 let bytes = reader.value(&key, encrypted, cipher)?;
-                if revision_at.is_some_and(|at| at as usize > bytes.len()) {
+                if revision_at.is_some_and(|offset| offset as usize > bytes.len()) {
                     return Err(WireError::Invalid("revision hole outside the value"));
                 }
                 Write::Put(key, Draft { bytes, revision_at, encrypted })
@@ -122,11 +123,11 @@ pub(crate) fn decode_txn(bytes: &[u8], cipher: &Cipher) -> Result<Txn, WireError
             _ => return Err(WireError::Invalid("unknown write")),
         });
     }
-    reader.end()?;
+    reader.expect_end()?;
     Ok(txn)
 }
 
-fn write_bytes(write: &Write) -> usize {
+fn estimated_write_bytes(write: &Write) -> usize {
     match write {
         Write::Put(key, draft) => 48 + key.len() + draft.bytes.len(),
         Write::Delete(key) => 8 + key.len(),
@@ -138,29 +139,29 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::state_machine::tests::txns;
+    use crate::state_machine::tests::arbitrary_txns;
 
     fn cipher() -> Cipher {
         Cipher::new(&[9; 32]).unwrap()
     }
 
-    fn encode(txns: &[Txn], cipher: &Cipher) -> Vec<u8> {
+    fn encode_as_batch(txns: &[Txn], cipher: &Cipher) -> Vec<u8> {
         let encoded: Vec<_> = txns.iter().map(|txn| encode_txn(txn, cipher).unwrap()).collect();
         encode_batch(7, 8, encoded.iter().map(Vec::as_slice))
     }
 
     proptest! {
         #[test]
-        fn batches_survive_encoding(txns in txns()) {
+        fn batches_survive_encoding(txns in arbitrary_txns()) {
             let cipher = cipher();
-            let bytes = encode(&txns, &cipher);
+            let bytes = encode_as_batch(&txns, &cipher);
             prop_assert_eq!(decode_batch(&bytes, &cipher), Ok(Batch { origin: 7, seq: 8, txns }));
         }
 
         #[test]
-        fn damaged_batches_are_refused(txns in txns(), at: prop::sample::Index, bit in 0..8u8, cut: prop::sample::Index) {
+        fn damaged_batches_are_refused(txns in arbitrary_txns(), at: prop::sample::Index, bit in 0..8u8, cut: prop::sample::Index) {
             let cipher = cipher();
-            let bytes = encode(&txns, &cipher);
+            let bytes = encode_as_batch(&txns, &cipher);
             let mut flipped = bytes.clone();
             flipped[at.index(bytes.len())] ^= 1 << bit;
             prop_assert!(decode_batch(&flipped, &cipher).is_err());

@@ -9,7 +9,7 @@ use skiff_store::{EtcdConfig, Store};
 use skiff_test_needs::{Port, scaled};
 
 /// Time-out for the start of etcd on a busy machine.
-const START_LIMIT: Duration = Duration::from_secs(30);
+const START_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A running etcd. Dropping it stops it.
 pub struct EtcdServer {
@@ -32,10 +32,11 @@ impl EtcdServer {
 
     /// Starts a cluster of two members, which needs both for its quorum.
     pub fn start_pair() -> [Self; 2] {
-        let one = Port::reserve();
-        let two = Port::reserve();
-        let cluster = format!("test=http://{},other=http://{}", one.address(), two.address());
-        [("test", one), ("other", two)].map(|(name, peer)| {
+        let first_port = Port::reserve();
+        let second_port = Port::reserve();
+        let cluster =
+            format!("test=http://{},other=http://{}", first_port.address(), second_port.address());
+        [("test", first_port), ("other", second_port)].map(|(name, peer)| {
             // With the election time-out of a single member, a stall would cost the leader.
             let flags = ["--name", name, "--initial-cluster", &cluster, "--election-timeout=1000"];
             Self::start_with("http", peer, &flags)
@@ -45,31 +46,31 @@ impl EtcdServer {
     fn start_with(scheme: &str, peer: Port, flags: &[&str]) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let ports = [Port::reserve(), peer];
-        let process = spawn(dir.path(), &ports, scheme, flags);
+        let process = spawn_etcd(dir.path(), &ports, scheme, flags);
         let mut server = Self { process, endpoint: ports[0].address().to_string(), dir, ports };
-        server.wait();
+        server.wait_until_listening();
         server
     }
 
     /// Whether any of its files holds these bytes.
     pub fn holds(&self, bytes: &[u8]) -> bool {
-        fn search(dir: &std::path::Path, bytes: &[u8]) -> bool {
+        fn any_file_contains(dir: &std::path::Path, bytes: &[u8]) -> bool {
             std::fs::read_dir(dir).unwrap().any(|file| {
                 let path = file.unwrap().path();
                 if path.is_dir() {
-                    return search(&path, bytes);
+                    return any_file_contains(&path, bytes);
                 }
                 memchr::memmem::find(&std::fs::read(path).unwrap(), bytes).is_some()
             })
         }
-        search(&self.dir.path().join("data"), bytes)
+        any_file_contains(&self.dir.path().join("data"), bytes)
     }
 
     /// Kills it with SIGKILL and starts it again with the same data.
     pub fn restart(&mut self) {
         self.kill();
-        self.process = spawn(self.dir.path(), &self.ports, "http", &[]);
-        self.wait();
+        self.process = spawn_etcd(self.dir.path(), &self.ports, "http", &[]);
+        self.wait_until_listening();
     }
 
     pub fn kill(&mut self) {
@@ -77,8 +78,8 @@ impl EtcdServer {
         self.process.wait().unwrap();
     }
 
-    fn wait(&mut self) {
-        let deadline = Instant::now() + scaled(START_LIMIT);
+    fn wait_until_listening(&mut self) {
+        let deadline = Instant::now() + scaled(START_TIMEOUT);
         while std::net::TcpStream::connect(&self.endpoint).is_err() {
             if let Some(status) = self.process.try_wait().unwrap() {
                 let log = std::fs::read_to_string(self.dir.path().join("log")).unwrap();
@@ -97,13 +98,13 @@ impl EtcdServer {
     pub async fn store(&self) -> Store {
         let store = Store::etcd(self.config()).await.unwrap();
         let mut leadership = store.leadership();
-        let led = leadership.wait_for(|leadership| leadership.is_leader);
-        tokio::time::timeout(scaled(START_LIMIT), led).await.unwrap().unwrap();
+        let became_leader = leadership.wait_for(|leadership| leadership.is_leader);
+        tokio::time::timeout(scaled(START_TIMEOUT), became_leader).await.unwrap().unwrap();
         store
     }
 }
 
-fn spawn(dir: &std::path::Path, ports: &[Port; 2], scheme: &str, flags: &[&str]) -> Child {
+fn spawn_etcd(dir: &std::path::Path, ports: &[Port; 2], scheme: &str, flags: &[&str]) -> Child {
     let client = format!("{scheme}://{}", ports[0].address());
     let peer = format!("http://{}", ports[1].address());
     Command::new("etcd")

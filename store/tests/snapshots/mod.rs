@@ -6,7 +6,7 @@ use skiff_store::Store;
 use skiff_test_needs::scaled;
 
 /// Returns when a snapshot covers the log up to `index`.
-pub(crate) async fn until_covered(store: &Store, index: u64) {
+pub(crate) async fn wait_for_snapshot(store: &Store, index: u64) {
     let deadline = Instant::now() + scaled(Duration::from_secs(30));
     while store.stats().snapshot_index < index {
         assert!(Instant::now() < deadline, "no snapshot at {index}: {:?}", store.stats());

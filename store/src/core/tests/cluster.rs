@@ -9,7 +9,7 @@ use bytes::Bytes;
 
 use super::*;
 use crate::checkpointer::MemoryCheckpointer;
-use crate::log::FIRST;
+use crate::log::FIRST_POSITION;
 use crate::log::memory::MemoryLog;
 use crate::members::Change;
 use crate::types::{Draft, Key, Revision, Write};
@@ -20,7 +20,7 @@ use crate::view::history::History;
 #[derive(Default)]
 pub(super) struct Outbox {
     pub(super) messages: VecDeque<(u64, PeerMessage)>,
-    pub(super) answers: BTreeMap<Ticket, Result<Done, StoreError>>,
+    pub(super) answers: BTreeMap<Ticket, Result<RequestOutcome, StoreError>>,
 }
 
 impl Effects for Outbox {
@@ -32,13 +32,13 @@ impl Effects for Outbox {
         self.messages.push_back((to, message));
     }
 
-    fn answer(&mut self, ticket: Ticket, result: Result<Done, StoreError>) {
+    fn answer(&mut self, ticket: Ticket, result: Result<RequestOutcome, StoreError>) {
         assert!(self.answers.insert(ticket, result).is_none(), "one answer each");
     }
 }
 
 /// Bytes of log that members keep for slow ones.
-pub(super) const KEPT: u64 = 100 << 10;
+pub(super) const KEPT_LOG_BYTES: u64 = 100 << 10;
 
 /// Ticks per second.
 pub(super) const SECOND: usize = 10;
@@ -54,31 +54,31 @@ pub(super) struct Cluster {
     pub(super) members: BTreeMap<u64, Member>,
     /// Members that stopped because they were removed.
     pub(super) removed: BTreeSet<u64>,
-    pub(super) cut: BTreeSet<u64>,
+    pub(super) cut_off: BTreeSet<u64>,
     pub(super) next_ticket: Ticket,
 }
 
-pub(super) fn cipher() -> Arc<Cipher> {
+pub(super) fn test_cipher() -> Arc<Cipher> {
     Arc::new(Cipher::new(&[3; 32]).unwrap())
 }
 
-pub(super) fn contact(id: u64) -> Contact {
+pub(super) fn contact_of_member(id: u64) -> Contact {
     Contact { address: format!("10.0.0.{id}:1"), name: format!("m{id}"), promote: false }
 }
 
 /// Starts a member of a new group, or one that joins (`members` is empty).
-pub(super) fn member(id: u64, members: &Members) -> Member {
+pub(super) fn start_new_member(id: u64, members: &Members) -> Member {
     let mut log = MemoryLog::default();
     let mut applied = Applied { position: Position::default(), members: Arc::new(members.clone()) };
     if !members.voters.is_empty() {
         log.initialize(members).unwrap();
-        applied.position = FIRST;
+        applied.position = FIRST_POSITION;
     }
-    started(id, log, applied)
+    start_member_from_log(id, log, applied)
 }
 
 /// Arguments of a core with this log and applied position.
-pub(super) fn parts(id: u64, log: MemoryLog, applied: Applied) -> CoreParts<MemoryLog> {
+pub(super) fn core_parts(id: u64, log: MemoryLog, applied: Applied) -> CoreParts<MemoryLog> {
     let machine = StateMachine::default();
     let shared = Arc::new(Shared::new(View {
         snapshot: Snapshot::new(machine.entries().clone(), machine.revision()),
@@ -93,20 +93,20 @@ pub(super) fn parts(id: u64, log: MemoryLog, applied: Applied) -> CoreParts<Memo
         seed: 7,
         election_timeout: timing::DEFAULT_ELECTION_TIMEOUT,
         timeout_ticks: 50,
-        contact: Some(contact(id)),
+        contact: Some(contact_of_member(id)),
         log,
         machine,
         applied,
         checkpointer: Box::new(MemoryCheckpointer),
-        kept_log_bytes: KEPT,
-        cipher: cipher(),
+        kept_log_bytes: KEPT_LOG_BYTES,
+        cipher: test_cipher(),
         shared,
     }
 }
 
 /// Starts a member with this log and applied position.
-pub(super) fn started(id: u64, log: MemoryLog, applied: Applied) -> Member {
-    let parts = parts(id, log, applied);
+pub(super) fn start_member_from_log(id: u64, log: MemoryLog, applied: Applied) -> Member {
+    let parts = core_parts(id, log, applied);
     let shared = parts.shared.clone();
     let mut member = Member { core: Core::new(parts).unwrap(), shared, outbox: Outbox::default() };
     member.core.start(&mut member.outbox).unwrap();
@@ -115,33 +115,33 @@ pub(super) fn started(id: u64, log: MemoryLog, applied: Applied) -> Member {
 
 impl Cluster {
     pub(super) fn new(size: u64) -> Self {
-        let contacts = (1..=size).map(|id| (id, contact(id))).collect();
+        let contacts = (1..=size).map(|id| (id, contact_of_member(id))).collect();
         let members =
             Members { voters: (1..=size).collect(), last_id: size, contacts, ..Members::default() };
-        let members = (1..=size).map(|id| (id, member(id, &members))).collect();
-        Self { members, removed: BTreeSet::new(), cut: BTreeSet::new(), next_ticket: 0 }
+        let members = (1..=size).map(|id| (id, start_new_member(id, &members))).collect();
+        Self { members, removed: BTreeSet::new(), cut_off: BTreeSet::new(), next_ticket: 0 }
     }
 
     /// Runs all members until no messages are left.
-    pub(super) fn settle(&mut self) {
+    pub(super) fn deliver_all_messages(&mut self) {
         loop {
-            let mut moved = false;
+            let mut was_message_sent = false;
             let ids: Vec<u64> = self.members.keys().copied().collect();
             for id in ids {
                 let member = self.members.get_mut(&id).unwrap();
-                let turned = member.core.turn(&mut member.outbox);
+                let turn_result = member.core.turn(&mut member.outbox);
                 let messages = std::mem::take(&mut member.outbox.messages);
-                if turned == Err(StoreError::Removed) {
+                if turn_result == Err(StoreError::Removed) {
                     self.members.remove(&id);
                     self.removed.insert(id);
                 } else {
-                    turned.unwrap();
+                    turn_result.unwrap();
                 }
                 for (to, message) in messages {
-                    moved = true;
+                    was_message_sent = true;
                     // Every message passes the codec.
                     let message = PeerMessage::decode(&message.encode()).unwrap();
-                    if self.cut.contains(&id) || self.cut.contains(&to) {
+                    if self.cut_off.contains(&id) || self.cut_off.contains(&to) {
                         continue;
                     }
                     if let Some(peer) = self.members.get_mut(&to) {
@@ -149,29 +149,29 @@ impl Cluster {
                     }
                 }
             }
-            if !moved {
+            if !was_message_sent {
                 return;
             }
         }
     }
 
-    pub(super) fn tick(&mut self, times: usize) {
+    pub(super) fn run_ticks(&mut self, times: usize) {
         for _ in 0..times {
             self.members.values_mut().for_each(|member| member.core.tick());
-            self.settle();
+            self.deliver_all_messages();
         }
     }
 
     /// Ticks until all reachable members follow the same reachable leader.
-    pub(super) fn elect(&mut self) -> u64 {
+    pub(super) fn wait_for_leader(&mut self) -> u64 {
         for _ in 0..60 {
-            self.tick(1);
+            self.run_ticks(1);
             let leaders: BTreeSet<_> = (self.members.iter())
-                .filter(|(id, _)| !self.cut.contains(id))
+                .filter(|(id, _)| !self.cut_off.contains(id))
                 .map(|(_, member)| member.core.leadership.leader)
                 .collect();
             if let [Some(leader)] = leaders.into_iter().collect::<Vec<_>>()[..]
-                && !self.cut.contains(&leader)
+                && !self.cut_off.contains(&leader)
                 && self.core(leader).leadership.is_leader
             {
                 return leader;
@@ -184,40 +184,48 @@ impl Cluster {
         &self.members[&id].core
     }
 
-    pub(super) fn put(&mut self, id: u64, key: &str, compares: Vec<Compare>) -> Ticket {
+    pub(super) fn propose_put(&mut self, id: u64, key: &str, compares: Vec<Compare>) -> Ticket {
         let draft =
             Draft { bytes: Bytes::from(vec![b'v'; 100]), revision_at: None, encrypted: true };
         let txn = Txn { compares, writes: vec![Write::Put(Key::from(key), draft)] };
-        let txn = wire::encode_txn(&txn, &cipher()).unwrap();
+        let txn = wire::encode_txn(&txn, &test_cipher()).unwrap();
         self.next_ticket += 1;
         self.members.get_mut(&id).unwrap().core.propose(vec![(self.next_ticket, txn)]);
         self.next_ticket
     }
 
-    pub(super) fn read(&mut self, id: u64) -> Ticket {
+    pub(super) fn request_read(&mut self, id: u64) -> Ticket {
         self.next_ticket += 1;
-        self.members.get_mut(&id).unwrap().core.read(vec![self.next_ticket]);
+        self.members.get_mut(&id).unwrap().core.request_reads(vec![self.next_ticket]);
         self.next_ticket
     }
 
-    pub(super) fn change(&mut self, id: u64, change: Change) -> Ticket {
+    pub(super) fn request_membership_change(&mut self, id: u64, change: Change) -> Ticket {
         self.next_ticket += 1;
-        self.members.get_mut(&id).unwrap().core.change(Some(self.next_ticket), change);
+        self.members
+            .get_mut(&id)
+            .unwrap()
+            .core
+            .propose_membership_change(Some(self.next_ticket), change);
         self.next_ticket
     }
 
-    pub(super) fn answer(&self, id: u64, ticket: Ticket) -> Option<&Result<Done, StoreError>> {
+    pub(super) fn answer_to_request(
+        &self,
+        id: u64,
+        ticket: Ticket,
+    ) -> Option<&Result<RequestOutcome, StoreError>> {
         self.members[&id].outbox.answers.get(&ticket)
     }
 
-    pub(super) fn committed(&self, id: u64, ticket: Ticket) -> Option<u64> {
-        match self.answer(id, ticket)? {
-            Ok(Done::Committed(committed)) => Some(committed.revision.0),
+    pub(super) fn committed_revision(&self, id: u64, ticket: Ticket) -> Option<u64> {
+        match self.answer_to_request(id, ticket)? {
+            Ok(RequestOutcome::Committed(committed)) => Some(committed.revision.0),
             other => panic!("{other:?}"),
         }
     }
 
-    pub(super) fn agree(&self) {
+    pub(super) fn assert_members_agree(&self) {
         let states: BTreeSet<_> = (self.members.values())
             .map(|member| (member.core.applied.position.index, member.core.machine.digest()))
             .collect();

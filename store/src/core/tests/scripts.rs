@@ -27,7 +27,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::Path;
 
-use super::membership::SavesAlways;
+use super::membership::InstantCheckpointer;
 use super::*;
 use crate::checkpointer::MemoryCheckpointer;
 use crate::log::memory::MemoryLog;
@@ -43,7 +43,7 @@ fn scripts_match_their_output() {
     for file in std::fs::read_dir(dir).unwrap() {
         let path = file.unwrap().path();
         let expected = std::fs::read_to_string(&path).unwrap();
-        let observed = run(&expected);
+        let observed = run_script(&expected);
         if update {
             std::fs::write(&path, observed).unwrap();
         } else if let Some(difference) = first_difference(&expected, &observed) {
@@ -64,10 +64,14 @@ fn first_difference(expected: &str, observed: &str) -> Option<String> {
     for number in 1.. {
         match (expected.next(), observed.next()) {
             (None, None) => break,
-            (one, other) if one == other => {}
-            (one, other) => {
+            (expected_line, observed_line) if expected_line == observed_line => {}
+            (expected_line, observed_line) => {
                 let show = |line: Option<&str>| line.unwrap_or("(end)").to_owned();
-                return Some(format!("{number}\n  - {}\n  + {}", show(one), show(other)));
+                return Some(format!(
+                    "{number}\n  - {}\n  + {}",
+                    show(expected_line),
+                    show(observed_line)
+                ));
             }
         }
     }
@@ -76,12 +80,12 @@ fn first_difference(expected: &str, observed: &str) -> Option<String> {
 
 /// Runs the commands of a script. Returns the script with the output of this
 /// run.
-fn run(script: &str) -> String {
-    let mut runner = Runner::default();
+fn run_script(script: &str) -> String {
+    let mut runner = ScriptRunner::default();
     let mut text = String::new();
     for line in script.lines() {
         if let Some(command) = line.strip_prefix('>') {
-            runner.command(command.trim());
+            runner.run_command(command.trim());
         } else if !line.is_empty() && !line.starts_with('#') {
             continue;
         }
@@ -95,14 +99,14 @@ fn run(script: &str) -> String {
 
 /// State of a member that the transcript has reported.
 #[derive(Default, Clone, PartialEq)]
-struct Reported {
+struct ReportedState {
     term: u64,
     leader: Option<u64>,
     applied: u64,
 }
 
 #[derive(Default)]
-struct Runner {
+struct ScriptRunner {
     members: BTreeMap<u64, Member>,
     /// Logs of members that have crashed.
     crashed: BTreeMap<u64, MemoryLog>,
@@ -114,12 +118,12 @@ struct Runner {
     /// Requests without an answer, as they are shown.
     requests: BTreeMap<Ticket, String>,
     next_ticket: Ticket,
-    reported: BTreeMap<u64, Reported>,
+    reported: BTreeMap<u64, ReportedState>,
     output: Vec<String>,
 }
 
-impl Runner {
-    fn command(&mut self, command: &str) {
+impl ScriptRunner {
+    fn run_command(&mut self, command: &str) {
         let mut words = command.split_whitespace();
         let name = words.next().unwrap();
         let words: Vec<&str> = words.collect();
@@ -128,34 +132,34 @@ impl Runner {
         match name {
             "members" => {
                 self.members = Cluster::new(ids().len() as u64).members;
-                ids().into_iter().for_each(|id| self.turn(id));
+                ids().into_iter().for_each(|id| self.run_turn(id));
                 self.output.clear();
             }
             "elect" => {
-                self.command(&format!("campaign {}", words[0]));
-                self.deliver();
+                self.run_command(&format!("campaign {}", words[0]));
+                self.deliver_all_messages();
                 self.output.retain(|line| line.starts_with(&format!("{} leads", words[0])));
             }
             "campaign" => {
                 self.core(id()).node.campaign().unwrap();
-                self.turn(id());
+                self.run_turn(id());
             }
-            "deliver" => self.deliver(),
-            "tick" => (0..id()).for_each(|_| self.tick()),
+            "deliver" => self.deliver_all_messages(),
+            "tick" => (0..id()).for_each(|_| self.tick_all_members()),
             "wait" => {
-                (0..id()).for_each(|_| self.tick());
+                (0..id()).for_each(|_| self.tick_all_members());
                 self.output.retain(|line| !line.contains('→'));
             }
             "propose" => {
-                let ticket = self.ticket(words[1]);
-                let txn = wire::encode_txn(&put(words[1]), &cipher()).unwrap();
+                let ticket = self.register_request(words[1]);
+                let txn = wire::encode_txn(&put_txn_from_pair(words[1]), &test_cipher()).unwrap();
                 self.core(id()).propose(vec![(ticket, txn)]);
-                self.turn(id());
+                self.run_turn(id());
             }
             "read" => {
-                let ticket = self.ticket("read");
-                self.core(id()).read(vec![ticket]);
-                self.turn(id());
+                let ticket = self.register_request("read");
+                self.core(id()).request_reads(vec![ticket]);
+                self.run_turn(id());
             }
             "partition" => self.partition = ids().into_iter().collect(),
             "heal" => self.partition.clear(),
@@ -166,29 +170,37 @@ impl Runner {
             }
             "restart" => {
                 let log = self.crashed.remove(&id()).unwrap();
-                let members = Arc::new(log.bootstrap().unwrap_or_default());
-                let applied = Applied { position: log.truncated(), members };
-                self.members.insert(id(), started(id(), log, applied));
-                self.turn(id());
+                let members = Arc::new(log.initial_members().unwrap_or_default());
+                let applied = Applied { position: log.truncated_position(), members };
+                self.members.insert(id(), start_member_from_log(id(), log, applied));
+                self.run_turn(id());
             }
             "compact" => {
                 let core = self.core(id());
                 core.retention = LogRetention::new(0, core.applied.position);
-                core.checkpointer = Box::new(SavesAlways);
-                self.turn(id());
+                core.checkpointer = Box::new(InstantCheckpointer);
+                self.run_turn(id());
                 self.core(id()).checkpointer = Box::new(MemoryCheckpointer);
             }
             "add" => {
                 let new = ids()[1];
-                let contact = Contact { promote: true, ..contact(new) };
-                self.change(id(), &format!("add {new}"), Change::AddLearner { id: 0, contact });
-                self.members.insert(new, member(new, &Members::default()));
+                let contact = Contact { promote: true, ..contact_of_member(new) };
+                self.request_membership_change(
+                    id(),
+                    &format!("add {new}"),
+                    Change::AddLearner { id: 0, contact },
+                );
+                self.members.insert(new, start_new_member(new, &Members::default()));
             }
             "remove" => {
                 let old = ids()[1];
-                self.change(id(), &format!("remove {old}"), Change::Remove { id: old });
+                self.request_membership_change(
+                    id(),
+                    &format!("remove {old}"),
+                    Change::Remove { id: old },
+                );
             }
-            "status" => self.status(),
+            "status" => self.report_all_members(),
             _ => panic!("unknown command {name}"),
         }
     }
@@ -197,86 +209,90 @@ impl Runner {
         &mut self.members.get_mut(&id).unwrap().core
     }
 
-    fn ticket(&mut self, request: &str) -> Ticket {
+    fn register_request(&mut self, request: &str) -> Ticket {
         self.next_ticket += 1;
         self.requests.insert(self.next_ticket, request.to_owned());
         self.next_ticket
     }
 
-    fn change(&mut self, id: u64, request: &str, change: Change) {
-        let ticket = self.ticket(request);
-        self.core(id).change(Some(ticket), change);
-        self.turn(id);
+    fn request_membership_change(&mut self, id: u64, request: &str, change: Change) {
+        let ticket = self.register_request(request);
+        self.core(id).propose_membership_change(Some(ticket), change);
+        self.run_turn(id);
     }
 
-    fn tick(&mut self) {
+    fn tick_all_members(&mut self) {
         for id in self.members.keys().copied().collect::<Vec<_>>() {
             self.core(id).tick();
-            self.turn(id);
+            self.run_turn(id);
         }
-        self.deliver();
+        self.deliver_all_messages();
     }
 
-    fn deliver(&mut self) {
+    fn deliver_all_messages(&mut self) {
         while let Some((from, to, message)) = self.in_flight.pop_front() {
             let is_cut = self.partition.contains(&from) != self.partition.contains(&to);
             let is_lost = is_cut || !self.members.contains_key(&to);
-            if !self.is_repeated(from, to, &message)
-                && let Some(text) = describe(&message)
+            if !self.is_repeated_acknowledgement(from, to, &message)
+                && let Some(text) = describe_message(&message)
             {
                 let lost = if is_lost { " (lost)" } else { "" };
                 self.output.push(format!("{from} → {to}  {text}{lost}"));
             }
             if !is_lost {
                 self.core(to).step(from, message);
-                self.turn(to);
+                self.run_turn(to);
             }
         }
     }
 
     /// Whether a follower acknowledges the same entry again.
-    fn is_repeated(&mut self, from: u64, to: u64, message: &PeerMessage) -> bool {
+    fn is_repeated_acknowledgement(&mut self, from: u64, to: u64, message: &PeerMessage) -> bool {
         let PeerMessage::Raft(message) = message else { return false };
-        message.get_msg_type() == MessageType::MsgAppendResponse
-            && !message.reject
-            && self.acknowledged.insert((from, to), message.index) == Some(message.index)
+        if message.get_msg_type() != MessageType::MsgAppendResponse || message.reject {
+            return false;
+        }
+        let previous = self.acknowledged.insert((from, to), message.index);
+        previous == Some(message.index)
     }
 
     /// Runs a turn of a member, and reports its messages and answers.
-    fn turn(&mut self, id: u64) {
+    fn run_turn(&mut self, id: u64) {
         let member = self.members.get_mut(&id).unwrap();
-        let turned = member.core.turn(&mut member.outbox);
+        let turn_result = member.core.turn(&mut member.outbox);
         let Outbox { mut messages, answers } = std::mem::take(&mut member.outbox);
         // Raft sends to its followers in the order of a hash map.
         messages.make_contiguous().sort_by_key(|(to, _)| *to);
         self.in_flight.extend(messages.into_iter().map(|(to, message)| (id, to, message)));
-        self.report(id);
+        self.report_state_changes(id);
         for (ticket, answer) in answers {
             let request = self.requests.remove(&ticket).unwrap();
             let answer = match answer {
-                Ok(Done::Committed(committed)) => format!("revision {}", committed.revision),
-                Ok(Done::Readable) => self.state(id),
-                Ok(Done::Changed(_) | Done::Rewritten) => "done".to_owned(),
+                Ok(RequestOutcome::Committed(committed)) => {
+                    format!("revision {}", committed.revision)
+                }
+                Ok(RequestOutcome::Readable) => self.describe_stored_data(id),
+                Ok(RequestOutcome::Changed(_) | RequestOutcome::Rewritten) => "done".to_owned(),
                 Err(error) => error.to_string(),
             };
             self.output.push(format!("{id} answers {request}: {answer}"));
         }
-        if turned == Err(StoreError::Removed) {
+        if turn_result == Err(StoreError::Removed) {
             self.output.push(format!("{id} stops: it was removed"));
             self.members.remove(&id);
         } else {
-            turned.unwrap();
+            turn_result.unwrap();
         }
     }
 
     /// Reports changes of term, leader and applied entries.
-    fn report(&mut self, id: u64) {
+    fn report_state_changes(&mut self, id: u64) {
         let core = &self.members[&id].core;
         let log = core.node.log();
         let leadership = core.node.leadership();
-        let known = self.reported.get(&id).cloned();
-        let before = known.clone().unwrap_or_default();
-        let now = Reported {
+        let last_reported = self.reported.get(&id).cloned();
+        let before = last_reported.clone().unwrap_or_default();
+        let now = ReportedState {
             term: leadership.term,
             leader: leadership.leader,
             applied: core.applied.position.index,
@@ -290,20 +306,23 @@ impl Runner {
                 None => format!("{id} has lost its leader"),
             });
         }
-        let first = log.truncated().index + 1;
-        if before.applied + 1 < first && known.is_some() && now.applied + 1 >= first {
-            self.output.push(format!("{id} restores the snapshot of entry {}", first - 1));
+        let first_index = log.truncated_position().index + 1;
+        if before.applied + 1 < first_index
+            && last_reported.is_some()
+            && now.applied + 1 >= first_index
+        {
+            self.output.push(format!("{id} restores the snapshot of entry {}", first_index - 1));
         }
-        let low = first.max(before.applied + 1);
-        if low <= now.applied {
-            let entries = log.entries(low, now.applied + 1, u64::MAX).unwrap();
+        let first_newly_applied = first_index.max(before.applied + 1);
+        if first_newly_applied <= now.applied {
+            let entries = log.entries(first_newly_applied, now.applied + 1, u64::MAX).unwrap();
             let entries: Vec<_> = entries.iter().map(describe_entry).collect();
             self.output.push(format!("{id} applies {}", entries.join(", ")));
         }
         self.reported.insert(id, now);
     }
 
-    fn state(&self, id: u64) -> String {
+    fn describe_stored_data(&self, id: u64) -> String {
         let entries = self.members[&id].core.machine.entries().values();
         let pairs: Vec<_> = entries
             .map(|entry| format!("{}={}", entry.key, String::from_utf8_lossy(&entry.value)))
@@ -311,7 +330,7 @@ impl Runner {
         if pairs.is_empty() { "(empty)".to_owned() } else { pairs.join(" ") }
     }
 
-    fn status(&mut self) {
+    fn report_all_members(&mut self) {
         for (id, member) in &self.members {
             let core = &member.core;
             let leadership = core.node.leadership();
@@ -321,7 +340,7 @@ impl Runner {
                 None => "without a leader".to_owned(),
             };
             let log = core.node.log();
-            let first = log.truncated().index + 1;
+            let first = log.truncated_position().index + 1;
             let last = log.last_index();
             let entries = if first > last {
                 Vec::new()
@@ -335,7 +354,7 @@ impl Runner {
             self.output.push(format!("  log    {entries}"));
             self.output.push(format!(
                 "  state  {}, applied up to entry {}",
-                self.state(*id),
+                self.describe_stored_data(*id),
                 core.applied.position.index
             ));
         }
@@ -346,7 +365,7 @@ impl Runner {
 }
 
 /// The transaction that `a=1` stands for.
-fn put(pair: &str) -> Txn {
+fn put_txn_from_pair(pair: &str) -> Txn {
     let (key, value) = pair.split_once('=').unwrap();
     let bytes = value.as_bytes().to_vec().into();
     let draft = Draft { bytes, revision_at: None, encrypted: false };
@@ -354,7 +373,7 @@ fn put(pair: &str) -> Txn {
 }
 
 /// A message in words; `None` for those that a transcript leaves out.
-fn describe(message: &PeerMessage) -> Option<String> {
+fn describe_message(message: &PeerMessage) -> Option<String> {
     let message = match message {
         PeerMessage::Raft(message) => message,
         PeerMessage::Forward(forward) => {
@@ -401,7 +420,7 @@ fn describe(message: &PeerMessage) -> Option<String> {
         MessageType::MsgReadIndex => "asks which entry a read requires".into(),
         MessageType::MsgReadIndexResp => format!("answers: entry {}", message.index),
         MessageType::MsgSnapshot => {
-            format!("offers the snapshot of entry {}", snapshots::position(message).index)
+            format!("offers the snapshot of entry {}", snapshots::offered_position(message).index)
         }
         MessageType::MsgTimeoutNow => "hands the leadership over".into(),
         other => format!("{other:?}"),
@@ -419,7 +438,7 @@ fn describe_entry(entry: &Entry) -> String {
 }
 
 fn describe_batch(data: &[u8]) -> String {
-    let batch = wire::decode_batch(data, &cipher()).unwrap();
+    let batch = wire::decode_batch(data, &test_cipher()).unwrap();
     let writes = batch.txns.into_iter().flat_map(|txn| txn.writes);
     let pairs: Vec<_> = writes
         .map(|write| match write {

@@ -10,15 +10,18 @@ fn a_snapshot_crosses_a_narrow_link_once() {
     for bytes_per_tick in [100_000, 2_000, 500] {
         let mut cluster = Cluster::new(1);
         for n in 0..15_000 {
-            cluster.put(1, &format!("k{n}"), vec![]);
+            cluster.propose_put(1, &format!("k{n}"), vec![]);
         }
-        cluster.change(1, Change::AddLearner { id: 0, contact: contact(2) });
-        cluster.settle();
+        cluster.request_membership_change(
+            1,
+            Change::AddLearner { id: 0, contact: contact_of_member(2) },
+        );
+        cluster.deliver_all_messages();
         let mut leader = cluster.members.remove(&1).unwrap();
-        let mut learner = member(2, &Members::default());
+        let mut learner = start_new_member(2, &Members::default());
         // The leader's messages wait in one stream; the answers arrive at once.
         let mut stream = VecDeque::new();
-        let mut credit = 0;
+        let mut available_bytes = 0;
         let mut chunks = Vec::new();
         while learner.core.machine.digest() != leader.core.machine.digest() {
             assert!(leader.core.ticks < 6_000_000 / bytes_per_tick as u64 + 50, "too slow");
@@ -29,10 +32,10 @@ fn a_snapshot_crosses_a_narrow_link_once() {
             learner.outbox.messages.drain(..).for_each(|(_, answer)| leader.core.step(2, answer));
             let sent = leader.outbox.messages.drain(..);
             stream.extend(sent.map(|(_, message)| (message.encode().len(), message)));
-            credit = if stream.is_empty() { 0 } else { credit + bytes_per_tick };
-            while stream.front().is_some_and(|(bytes, _)| *bytes <= credit) {
+            available_bytes = if stream.is_empty() { 0 } else { available_bytes + bytes_per_tick };
+            while stream.front().is_some_and(|(bytes, _)| *bytes <= available_bytes) {
                 let (bytes, message) = stream.pop_front().unwrap();
-                credit -= bytes;
+                available_bytes -= bytes;
                 if let PeerMessage::Chunk { after, .. } = &message {
                     assert!(!chunks.contains(after), "the chunk after {after:?} is sent twice");
                     chunks.push(after.clone());
@@ -48,15 +51,15 @@ fn a_snapshot_crosses_a_narrow_link_once() {
 fn a_dead_leader_does_not_lengthen_the_next_failover() {
     let mut cluster = Cluster::new(3);
     for _ in 0..5 {
-        let leader = cluster.elect();
-        cluster.cut.insert(leader);
-        let next = cluster.elect();
-        cluster.tick(5 * SECOND);
+        let leader = cluster.wait_for_leader();
+        cluster.cut_off.insert(leader);
+        let next = cluster.wait_for_leader();
+        cluster.run_ticks(5 * SECOND);
         for (id, peer) in [(leader, next), (next, leader)] {
-            cluster.members.get_mut(&id).unwrap().core.unreachable(peer);
+            cluster.members.get_mut(&id).unwrap().core.mark_unreachable(peer);
         }
-        cluster.cut.clear();
-        cluster.tick(SECOND);
+        cluster.cut_off.clear();
+        cluster.run_ticks(SECOND);
         assert!(cluster.members.values().all(|member| member.core.election_timeout() == 10));
     }
 }

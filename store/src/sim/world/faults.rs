@@ -3,19 +3,19 @@
 
 use rand::Rng as _;
 
-use super::{Event, Fault, Member, Waiting, World, contact};
+use super::{Fault, Member, PendingRequest, SimEvent, SimulatedWorld, contact_of_member};
 use crate::members::{Change, Contact, Members};
-use crate::sim::disk::Part;
+use crate::sim::disk::DiskPart;
 
-impl World {
-    pub(super) fn fault(&mut self, fault: Fault) -> Result<(), String> {
-        let living = self.living();
-        let Some(id) = self.pick(&living) else { return Ok(()) };
+impl SimulatedWorld {
+    pub(super) fn inject_fault(&mut self, fault: Fault) -> Result<(), String> {
+        let active_ids = self.active_member_ids();
+        let Some(id) = self.pick_random_id(&active_ids) else { return Ok(()) };
         match fault {
             Fault::Crash => {
-                self.crash(id);
-                self.damage(id);
-                self.after(4_000, Event::Restart { member: id });
+                self.crash_member(id);
+                self.maybe_damage_disk(id);
+                self.schedule_within(4_000, SimEvent::Restart { member: id });
             }
             Fault::Pause => {
                 // From a hiccup to longer than an election.
@@ -39,20 +39,20 @@ impl World {
                         }
                     }
                 }
-                self.cut.extend(&cut);
-                self.after(5_000, Event::Mend { cut });
+                self.cut_links.extend(&cut);
+                self.schedule_within(5_000, SimEvent::HealPartition { cut });
             }
             Fault::FullDisk => {
-                let all = self.rng.random_bool(0.5);
+                let completely = self.rng.random_bool(0.5);
                 if let Some(member) = self.members.get(&id) {
-                    member.disk.fill(all);
+                    member.disk.use_up_space(completely);
                 }
-                self.after(3_000, Event::Room { member: id });
+                self.schedule_within(3_000, SimEvent::FreeDiskSpace { member: id });
             }
-            Fault::Membership => return self.change_members(id),
-            Fault::Move => self.change_address(),
+            Fault::MembershipChange => return self.request_random_membership_change(id),
+            Fault::AddressChange => self.change_address(),
             Fault::NewGroup => return self.lose_majority(id),
-            Fault::VanishedStore => self.lose_store(),
+            Fault::VanishedStore => self.lose_first_member_store(),
         }
         Ok(())
     }
@@ -61,13 +61,13 @@ impl World {
     /// one: members that move at the same time need an administrator to find each
     /// other.
     fn change_address(&mut self) {
-        let id = self.plan.members;
-        self.crash(id);
-        let moves = self.rng.random_range(1..255);
+        let id = self.plan.member_count;
+        self.crash_member(id);
+        let subnet = self.rng.random_range(1..255);
         if let Some(member) = self.members.get_mut(&id) {
-            member.address = format!("10.{moves}.0.{id}:1");
+            member.address = format!("10.{subnet}.0.{id}:1");
         }
-        self.after(4_000, Event::Restart { member: id });
+        self.schedule_within(4_000, SimEvent::Restart { member: id });
     }
 
     /// Loses all members but `survivor`, which an administrator makes the first of a
@@ -80,94 +80,96 @@ impl World {
             (view.applied.position.index, view.snapshot.revision().0)
         });
         if applied != Some((member.disk.last_index(), self.history.newest())) {
-            self.after(500, Event::Fault(Fault::NewGroup));
+            self.schedule_within(500, SimEvent::Fault(Fault::NewGroup));
             return Ok(());
         }
         let ids: Vec<u64> = self.members.keys().copied().collect();
-        ids.iter().for_each(|id| self.crash(*id));
+        ids.iter().for_each(|id| self.crash_member(*id));
         // More of them would be the majority of the old group.
-        let returning = (self.plan.members as usize - 1) / 2;
-        for (at, id) in ids.into_iter().filter(|id| *id != survivor).enumerate() {
+        let max_returning = (self.plan.member_count as usize - 1) / 2;
+        for (index, id) in ids.into_iter().filter(|id| *id != survivor).enumerate() {
             if let Some(member) = self.members.get_mut(&id) {
-                member.estranged = true;
-                member.ended = at >= returning;
+                member.is_in_other_group = true;
+                member.is_permanently_stopped = index >= max_returning;
             }
-            self.after(4_000, Event::Restart { member: id });
+            self.schedule_within(4_000, SimEvent::Restart { member: id });
         }
         let random = self.rng.random();
         if let Some(member) = self.members.get(&survivor) {
-            let index = member.disk.begin_group(survivor, &self.cipher, random)?;
-            self.oracle.begin_group(index);
+            let index = member.disk.force_new_group(survivor, &self.cipher, random)?;
+            self.oracle.reset_for_new_group(index);
         }
         for _ in 0..4 {
-            self.after(6_000, Event::Fault(Fault::Membership));
+            self.schedule_within(6_000, SimEvent::Fault(Fault::MembershipChange));
         }
-        self.start(survivor)
+        self.start_member(survivor)
     }
 
     /// Replaces the first member's store by an empty one, with which it begins a group
     /// of its own.
-    fn lose_store(&mut self) {
+    fn lose_first_member_store(&mut self) {
         let id = 1;
-        self.crash(id);
-        let contacts = [(id, contact(id))].into();
+        self.crash_member(id);
+        let contacts = [(id, contact_of_member(id))].into();
         let group = self.rng.random_range(2..u64::MAX);
-        let members = Members { group, contacts, ..Members::single(id) };
+        let members = Members { group, contacts, ..Members::with_single_voter(id) };
         let mut member = Member::new(id, &mut self.rng, &self.plan, Some(&members));
-        member.estranged = true;
+        member.is_in_other_group = true;
         // Events of the former process must not reach the new one.
         member.incarnation = self.members.get(&id).map_or(0, |old| old.incarnation);
         self.members.insert(id, member);
-        self.after(4_000, Event::Restart { member: id });
+        self.schedule_within(4_000, SimEvent::Restart { member: id });
     }
 
     /// Damages the disk of a crashed member, sometimes. Only a minority may
     /// lose its disk for good: nothing protects against more.
-    fn damage(&mut self, id: u64) {
-        if !self.rng.random_bool(self.plan.damage) {
+    fn maybe_damage_disk(&mut self, id: u64) {
+        if !self.rng.random_bool(self.plan.damage_probability) {
             return;
         }
-        let part = [Part::Tree, Part::Snapshot, Part::Both, Part::Log];
-        let part = part[self.rng.random_range(0..part.len())];
-        let is_lost = |member: &&Member| member.ended || member.disk.is_damaged();
+        let parts = [DiskPart::Tree, DiskPart::Snapshot, DiskPart::TreeAndSnapshot, DiskPart::Log];
+        let part = parts[self.rng.random_range(0..parts.len())];
+        let is_lost =
+            |member: &&Member| member.is_permanently_stopped || member.disk.is_log_damaged();
         let lost = self.members.values().filter(is_lost).count();
-        let can_lose = self.plan.membership == 0.0 && (lost as u64 + 1) * 2 < self.plan.members;
+        let can_lose = self.plan.membership_change_rate == 0.0
+            && (lost as u64 + 1) * 2 < self.plan.member_count;
         let Some(member) = self.members.get_mut(&id) else { return };
-        if member.disk.survives(part) || part == Part::Log && can_lose {
+        if member.disk.can_start_without(part) || part == DiskPart::Log && can_lose {
             member.disk.damage(part);
         } else if can_lose {
             // A real member would refuse to start, with an error.
-            member.ended = true;
+            member.is_permanently_stopped = true;
         }
     }
 
-    fn change_members(&mut self, through: u64) -> Result<(), String> {
+    fn request_random_membership_change(&mut self, through: u64) -> Result<(), String> {
         let Some(process) = self.members.get(&through).and_then(|member| member.process.as_ref())
         else {
             return Ok(());
         };
         let members = process.shared.view.read().applied.members.clone();
-        let others: Vec<u64> = members.ids();
-        let add = members.voters.len() < 3 || self.rng.random_bool(0.4);
-        let change = if add && self.members.len() < 7 {
+        let member_ids: Vec<u64> = members.ids();
+        let should_add = members.voters.len() < 3 || self.rng.random_bool(0.4);
+        let change = if should_add && self.members.len() < 7 {
             // The address matches the id that the member gets if the change
             // succeeds.
-            let contact = Contact { promote: true, ..contact(members.last_id + 1) };
+            let contact = Contact { promote: true, ..contact_of_member(members.last_id + 1) };
             Change::AddLearner { id: 0, contact }
         } else if members.voters.len() > 1 {
-            let Some(id) = self.pick(&others) else { return Ok(()) };
+            let Some(id) = self.pick_random_id(&member_ids) else { return Ok(()) };
             Change::Remove { id }
         } else {
             return Ok(());
         };
         self.next_ticket += 1;
         let ticket = self.next_ticket;
-        self.tickets.insert((through, ticket), Waiting::Membership);
+        self.pending_requests.insert((through, ticket), PendingRequest::Membership);
         if let Some(process) =
             self.members.get_mut(&through).and_then(|member| member.process.as_mut())
         {
-            process.core.change(Some(ticket), change);
+            process.core.propose_membership_change(Some(ticket), change);
         }
-        self.turn(through)
+        self.run_turn(through)
     }
 }

@@ -20,24 +20,24 @@ use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 
 use super::callers::{Caller, Watcher};
-use super::oracle::Oracle;
-use super::plan::Plan;
+use super::oracle::InvariantChecker;
+use super::plan::SimulationPlan;
 use crate::checker::History;
 use crate::core::{TICK, Ticket};
 use crate::encryption::Cipher;
 use crate::members::Members;
 use crate::messages::peer::PeerMessage;
 use crate::peers::stream::Greeting;
-use calls::Waiting;
-use process::{Member, Process, contact};
+use calls::PendingRequest;
+use process::{Member, MemberProcess, contact_of_member};
 
 /// Ticks until a request without an answer fails.
-const PATIENCE: u64 = 30;
+const REQUEST_TIMEOUT_TICKS: u64 = 30;
 
 /// Milliseconds between two ticks of an accurate clock.
 const TICK_MS: u64 = TICK.as_millis() as u64;
 
-enum Event {
+enum SimEvent {
     Tick {
         member: u64,
         incarnation: u64,
@@ -47,30 +47,30 @@ enum Event {
         incarnation: u64,
     },
     /// The end of a slow sync.
-    Synced {
+    SyncFinished {
         member: u64,
         incarnation: u64,
     },
     /// A message with the greeting of its stream.
-    Arrive {
+    MessageArrives {
         address: String,
         greeting: Greeting,
         message: Vec<u8>,
     },
-    Call {
+    SendRequest {
         caller: usize,
     },
-    Look {
+    PollWatch {
         watcher: usize,
     },
     Fault(Fault),
     Restart {
         member: u64,
     },
-    Mend {
+    HealPartition {
         cut: Vec<(u64, u64)>,
     },
-    Room {
+    FreeDiskSpace {
         member: u64,
     },
 }
@@ -81,52 +81,52 @@ enum Fault {
     Pause,
     Partition,
     FullDisk,
-    Membership,
+    MembershipChange,
     /// A member gets another address.
-    Move,
+    AddressChange,
     /// Most members are lost, and another one begins a new group.
     NewGroup,
     /// The first member's store vanishes, and it begins a group of its own.
     VanishedStore,
 }
 
-pub(super) struct World {
-    plan: Plan,
+pub(super) struct SimulatedWorld {
+    plan: SimulationPlan,
     rng: StdRng,
     now: u64,
-    queue: BTreeMap<(u64, u64), Event>,
-    scheduled: u64,
+    queue: BTreeMap<(u64, u64), SimEvent>,
+    scheduled_count: u64,
     members: BTreeMap<u64, Member>,
-    cut: BTreeSet<(u64, u64)>,
+    cut_links: BTreeSet<(u64, u64)>,
     /// Time until which each narrow link is occupied, by sender and receiver.
     busy_until: BTreeMap<(u64, u64), u64>,
-    calm: bool,
+    are_faults_over: bool,
     cipher: Arc<Cipher>,
     next_run: u64,
-    tickets: BTreeMap<(u64, Ticket), Waiting>,
+    pending_requests: BTreeMap<(u64, Ticket), PendingRequest>,
     next_ticket: Ticket,
     callers: Vec<Caller>,
     watchers: Vec<Watcher>,
     history: History,
-    oracle: Oracle,
+    oracle: InvariantChecker,
 }
 
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Summary {
+pub(super) struct RunSummary {
     pub(super) acknowledged: usize,
     pub(super) revision: u64,
     pub(super) watched: usize,
     pub(super) events: u64,
 }
 
-impl World {
-    pub(super) fn new(plan: Plan) -> Self {
+impl SimulatedWorld {
+    pub(super) fn new(plan: SimulationPlan) -> Self {
         let mut rng = StdRng::seed_from_u64(plan.seed.wrapping_add(1));
-        let ids = 1..=plan.members;
+        let ids = 1..=plan.member_count;
         let members = Members {
             voters: ids.clone().collect(),
-            last_id: plan.members,
-            contacts: ids.clone().map(|id| (id, contact(id))).collect(),
+            last_id: plan.member_count,
+            contacts: ids.clone().map(|id| (id, contact_of_member(id))).collect(),
             group: 1,
             ..Members::default()
         };
@@ -134,194 +134,211 @@ impl World {
             ids.map(|id| (id, Member::new(id, &mut rng, &plan, Some(&members)))).collect();
         let callers = (0..plan.clients).map(|_| Caller::default()).collect();
         let prefixes = ["", "a/", "b/"];
-        let watchers =
-            (0..plan.watchers).map(|at| Watcher::new(prefixes[at % prefixes.len()])).collect();
+        let watchers = (0..plan.watchers)
+            .map(|index| Watcher::new(prefixes[index % prefixes.len()]))
+            .collect();
         Self {
             plan,
             rng,
             now: 0,
             queue: BTreeMap::new(),
-            scheduled: 0,
+            scheduled_count: 0,
             members,
-            cut: BTreeSet::new(),
+            cut_links: BTreeSet::new(),
             busy_until: BTreeMap::new(),
-            calm: false,
+            are_faults_over: false,
             cipher: Arc::new(Cipher::new(&[3; 32]).expect("a key of the right length")),
             next_run: 0,
-            tickets: BTreeMap::new(),
+            pending_requests: BTreeMap::new(),
             next_ticket: 0,
             callers,
             watchers,
             history: History::default(),
-            oracle: Oracle::default(),
+            oracle: InvariantChecker::default(),
         }
     }
 
-    pub(super) fn run(mut self) -> Result<Summary, String> {
+    pub(super) fn run(mut self) -> Result<RunSummary, String> {
         for id in self.members.keys().copied().collect::<Vec<_>>() {
-            self.start(id)?;
+            self.start_member(id)?;
         }
         for caller in 0..self.callers.len() {
-            self.after(200, Event::Call { caller });
+            self.schedule_within(200, SimEvent::SendRequest { caller });
         }
         for watcher in 0..self.watchers.len() {
-            self.after(200, Event::Look { watcher });
+            self.schedule_within(200, SimEvent::PollWatch { watcher });
         }
         let rates = [
-            (self.plan.crashes, Fault::Crash),
-            (self.plan.pauses, Fault::Pause),
-            (self.plan.partitions, Fault::Partition),
-            (self.plan.full_disks, Fault::FullDisk),
-            (self.plan.membership, Fault::Membership),
-            (self.plan.moves, Fault::Move),
+            (self.plan.crash_rate, Fault::Crash),
+            (self.plan.pause_rate, Fault::Pause),
+            (self.plan.partition_rate, Fault::Partition),
+            (self.plan.full_disk_rate, Fault::FullDisk),
+            (self.plan.membership_change_rate, Fault::MembershipChange),
+            (self.plan.address_change_rate, Fault::AddressChange),
         ];
         for (rate, fault) in rates {
-            let count = rate * self.plan.duration as f64 / 1000.0;
+            let count = rate * self.plan.fault_phase_millis as f64 / 1000.0;
             for _ in 0..count.round() as u64 {
-                let at = self.rng.random_range(500..self.plan.duration);
-                self.at(at, Event::Fault(fault));
+                let time = self.rng.random_range(500..self.plan.fault_phase_millis);
+                self.schedule_at(time, SimEvent::Fault(fault));
             }
         }
-        let once =
-            [(self.plan.new_group, Fault::NewGroup), (self.plan.vanished, Fault::VanishedStore)];
-        for (_, fault) in once.into_iter().filter(|(happens, _)| *happens) {
-            let at = self.rng.random_range(1_000..self.plan.duration / 2);
-            self.at(at, Event::Fault(fault));
+        let single_faults = [
+            (self.plan.loses_majority, Fault::NewGroup),
+            (self.plan.loses_first_store, Fault::VanishedStore),
+        ];
+        for (_, fault) in single_faults.into_iter().filter(|(happens, _)| *happens) {
+            let time = self.rng.random_range(1_000..self.plan.fault_phase_millis / 2);
+            self.schedule_at(time, SimEvent::Fault(fault));
         }
-        let end = self.plan.duration;
-        self.until(end)?;
-        self.recover()?;
+        let end = self.plan.fault_phase_millis;
+        self.run_until(end)?;
+        self.stop_faults_and_check_recovery()?;
         self.history.check()?;
-        Ok(Summary {
+        Ok(RunSummary {
             acknowledged: self.history.acknowledged(),
             revision: self.history.newest(),
             watched: self.watchers.iter().map(|watcher| watcher.received).sum(),
-            events: self.scheduled,
+            events: self.scheduled_count,
         })
     }
 
-    fn until(&mut self, end: u64) -> Result<(), String> {
+    fn run_until(&mut self, end: u64) -> Result<(), String> {
         while let Some(entry) = self.queue.first_entry()
             && entry.key().0 <= end
         {
             self.now = entry.key().0;
             let event = entry.remove();
-            self.handle(event)?;
+            self.handle_event(event)?;
         }
         self.now = end;
         Ok(())
     }
 
-    fn at(&mut self, time: u64, event: Event) {
-        self.scheduled += 1;
-        self.queue.insert((time, self.scheduled), event);
+    fn schedule_at(&mut self, time: u64, event: SimEvent) {
+        self.scheduled_count += 1;
+        self.queue.insert((time, self.scheduled_count), event);
     }
 
-    /// Schedules an event at random within the next `most` milliseconds.
-    fn after(&mut self, most: u64, event: Event) {
-        let time = self.now + self.rng.random_range(1..=most.max(1));
-        self.at(time, event);
+    /// Schedules an event at random within the next `max_millis` milliseconds.
+    fn schedule_within(&mut self, max_millis: u64, event: SimEvent) {
+        let time = self.now + self.rng.random_range(1..=max_millis.max(1));
+        self.schedule_at(time, event);
     }
 
-    fn handle(&mut self, event: Event) -> Result<(), String> {
+    fn handle_event(&mut self, event: SimEvent) -> Result<(), String> {
         match event {
-            Event::Tick { member: id, incarnation } => {
+            SimEvent::Tick { member: id, incarnation } => {
                 let Some(member) = self.members.get_mut(&id) else { return Ok(()) };
                 if member.incarnation != incarnation {
                     return Ok(());
                 }
                 let Some(process) = &mut member.process else { return Ok(()) };
-                let next = self.now + member.tick;
+                let next = self.now + member.tick_millis;
                 let paused_until = member.paused_until;
                 if paused_until > self.now {
-                    self.at(paused_until, Event::Tick { member: id, incarnation });
+                    self.schedule_at(paused_until, SimEvent::Tick { member: id, incarnation });
                     return Ok(());
                 }
                 if process.core.needs_ticks() {
                     process.core.tick();
                 }
-                self.at(next, Event::Tick { member: id, incarnation });
-                self.turn(id)
+                self.schedule_at(next, SimEvent::Tick { member: id, incarnation });
+                self.run_turn(id)
             }
-            Event::Turn { member: id, incarnation } => {
+            SimEvent::Turn { member: id, incarnation } => {
                 let Some(member) = self.members.get(&id) else { return Ok(()) };
                 if member.incarnation != incarnation {
                     return Ok(());
                 }
                 if member.paused_until > self.now {
-                    self.at(member.paused_until, Event::Turn { member: id, incarnation });
+                    self.schedule_at(
+                        member.paused_until,
+                        SimEvent::Turn { member: id, incarnation },
+                    );
                     return Ok(());
                 }
-                self.turn(id)
+                self.run_turn(id)
             }
-            Event::Synced { member: id, incarnation } => {
-                let current = self.members.get(&id).is_some_and(|m| m.incarnation == incarnation);
-                if current { self.release(id) } else { Ok(()) }
+            SimEvent::SyncFinished { member: id, incarnation } => {
+                let is_same_process =
+                    self.members.get(&id).is_some_and(|member| member.incarnation == incarnation);
+                if is_same_process { self.send_delayed_output(id) } else { Ok(()) }
             }
-            Event::Arrive { address, greeting, message } => self.arrive(address, greeting, message),
-            Event::Call { caller } => self.call(caller),
-            Event::Look { watcher } => {
-                self.after(300, Event::Look { watcher });
-                let living = self.living();
-                let Some(id) = self.pick(&living) else { return Ok(()) };
-                let shared = |id: u64| {
+            SimEvent::MessageArrives { address, greeting, message } => {
+                self.deliver_message(address, greeting, message)
+            }
+            SimEvent::SendRequest { caller } => self.send_next_request(caller),
+            SimEvent::PollWatch { watcher } => {
+                self.schedule_within(300, SimEvent::PollWatch { watcher });
+                let active_ids = self.active_member_ids();
+                let Some(id) = self.pick_random_id(&active_ids) else { return Ok(()) };
+                let shared_state_of = |id: u64| {
                     let process = self.members.get(&id)?.process.as_ref()?;
                     Some(process.shared.clone())
                 };
-                self.watchers[watcher].look(id, shared, &self.history)
+                self.watchers[watcher].receive_and_check_events(id, shared_state_of, &self.history)
             }
-            Event::Fault(fault) => self.fault(fault),
-            Event::Restart { member } => self.start(member),
-            Event::Mend { cut } => {
-                cut.iter().for_each(|pair| {
-                    self.cut.remove(pair);
-                });
+            SimEvent::Fault(fault) => self.inject_fault(fault),
+            SimEvent::Restart { member } => self.start_member(member),
+            SimEvent::HealPartition { cut } => {
+                for link in &cut {
+                    self.cut_links.remove(link);
+                }
                 Ok(())
             }
-            Event::Room { member } => {
+            SimEvent::FreeDiskSpace { member } => {
                 if let Some(member) = self.members.get(&member) {
-                    member.disk.make_room();
+                    member.disk.free_space();
                 }
                 Ok(())
             }
         }
     }
 
-    fn living(&self) -> Vec<u64> {
-        let living = self.members.iter().filter(|(_, member)| {
-            member.process.is_some() && !member.estranged && member.paused_until <= self.now
+    fn active_member_ids(&self) -> Vec<u64> {
+        let active = self.members.iter().filter(|(_, member)| {
+            member.process.is_some() && !member.is_in_other_group && member.paused_until <= self.now
         });
-        living.map(|(id, _)| *id).collect()
+        active.map(|(id, _)| *id).collect()
     }
 
-    fn leader(&self) -> Option<&Process> {
-        let group = self.members.values().filter(|member| !member.estranged);
-        let mut lives = group.filter_map(|member| member.process.as_ref());
-        lives.find(|process| process.shared.leadership_tx.borrow().is_leader)
+    fn leader_process(&self) -> Option<&MemberProcess> {
+        let group = self.members.values().filter(|member| !member.is_in_other_group);
+        let mut processes = group.filter_map(|member| member.process.as_ref());
+        processes.find(|process| process.shared.leadership_tx.borrow().is_leader)
     }
 
-    fn pick(&mut self, ids: &[u64]) -> Option<u64> {
+    fn pick_random_id(&mut self, ids: &[u64]) -> Option<u64> {
         (!ids.is_empty()).then(|| ids[self.rng.random_range(0..ids.len())])
     }
 
-    fn send(&mut self, from: u64, to: u64, message: &PeerMessage) {
-        if !self.calm && self.rng.random_bool(self.plan.loss) {
+    fn send_message(&mut self, from: u64, to: u64, message: &PeerMessage) {
+        if !self.are_faults_over && self.rng.random_bool(self.plan.loss_probability) {
             return;
         }
-        let dialed = self.members.get(&from).and_then(|member| member.dial(from, to));
-        let Some((address, greeting)) = dialed else { return };
-        let times = if !self.calm && self.rng.random_bool(self.plan.repeat) { 2 } else { 1 };
-        let sent = self.occupy_link(from, to, message);
+        let destination =
+            self.members.get(&from).and_then(|member| member.peer_address_and_greeting(from, to));
+        let Some((address, greeting)) = destination else { return };
+        let copies =
+            if !self.are_faults_over && self.rng.random_bool(self.plan.duplicate_probability) {
+                2
+            } else {
+                1
+            };
+        let transmitted_at = self.occupy_link(from, to, message);
         let message = message.encode();
-        for _ in 0..times {
+        for _ in 0..copies {
             // Each copy has its own delay, so that messages are reordered. A narrow link is a
             // queue, and keeps their order.
             let address = address.clone();
             let greeting = greeting.clone();
             let message = message.clone();
-            let least = if self.plan.value_millis > 0 { self.plan.delay } else { 1 };
-            let time = sent + self.rng.random_range(least..=self.plan.delay);
-            self.at(time, Event::Arrive { address, greeting, message });
+            let min_delay =
+                if self.plan.link_millis_per_value > 0 { self.plan.max_delay_millis } else { 1 };
+            let time =
+                transmitted_at + self.rng.random_range(min_delay..=self.plan.max_delay_millis);
+            self.schedule_at(time, SimEvent::MessageArrives { address, greeting, message });
         }
     }
 
@@ -337,33 +354,33 @@ impl World {
             _ => 0,
         };
         let until = self.busy_until.entry((from, to)).or_default();
-        *until = self.now.max(*until) + values as u64 * self.plan.value_millis;
+        *until = self.now.max(*until) + values as u64 * self.plan.link_millis_per_value;
         *until
     }
 
-    fn arrive(
+    fn deliver_message(
         &mut self,
         address: String,
         greeting: Greeting,
         message: Vec<u8>,
     ) -> Result<(), String> {
         let from = greeting.from;
-        let found = self.members.iter_mut().find(|(_, member)| member.address == address);
-        let Some((&to, member)) = found else { return Ok(()) };
-        if self.cut.contains(&(from, to)) {
+        let receiver = self.members.iter_mut().find(|(_, member)| member.address == address);
+        let Some((&to, member)) = receiver else { return Ok(()) };
+        if self.cut_links.contains(&(from, to)) {
             return Ok(());
         }
         if member.paused_until > self.now {
             let until = member.paused_until;
-            self.at(until, Event::Arrive { address, greeting, message });
+            self.schedule_at(until, SimEvent::MessageArrives { address, greeting, message });
             return Ok(());
         }
         let Some(process) = &mut member.process else { return Ok(()) };
-        if process.addresses.greeted(&greeting).is_err() {
+        if process.addresses.accept_greeting(&greeting).is_err() {
             return Ok(());
         }
         let message = PeerMessage::decode(&message).map_err(|error| error.to_string())?;
         process.core.step(from, message);
-        self.turn_soon(to)
+        self.run_or_schedule_turn(to)
     }
 }

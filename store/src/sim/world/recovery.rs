@@ -1,47 +1,48 @@
 //! Checks that the group works again after the faults.
 
-use super::{Event, Member, Ticket, Waiting, World};
+use super::{Member, PendingRequest, SimEvent, SimulatedWorld, Ticket};
 use crate::sim::callers::Workload;
 
 /// Milliseconds after the faults within which the group must work again.
-const RECOVERY_MS: u64 = 40_000;
+const RECOVERY_TIMEOUT_MS: u64 = 40_000;
 
 /// Milliseconds that an earlier request may still take: its member may be
 /// paused for a while, and then waits for its time-out.
-const OLD_CALLS_MS: u64 = 10_000;
+const OLD_REQUEST_TIMEOUT_MS: u64 = 10_000;
 
-impl World {
+impl SimulatedWorld {
     /// Ends all faults. The group must then elect a leader, take writes through
     /// all members and agree.
-    pub(super) fn recover(&mut self) -> Result<(), String> {
-        self.calm = true;
-        self.cut.clear();
-        self.queue.retain(|_, event| !matches!(event, Event::Fault(_) | Event::Restart { .. }));
+    pub(super) fn stop_faults_and_check_recovery(&mut self) -> Result<(), String> {
+        self.are_faults_over = true;
+        self.cut_links.clear();
+        self.queue
+            .retain(|_, event| !matches!(event, SimEvent::Fault(_) | SimEvent::Restart { .. }));
         let ids: Vec<u64> = self.members.keys().copied().collect();
         for id in &ids {
             if let Some(member) = self.members.get_mut(id) {
-                member.disk.calm_down();
+                member.disk.disable_faults();
                 member.paused_until = self.now;
             }
-            self.release(*id)?;
-            self.start(*id)?;
+            self.send_delayed_output(*id)?;
+            self.start_member(*id)?;
         }
-        let deadline = self.now + RECOVERY_MS * self.plan.patience();
+        let deadline = self.now + RECOVERY_TIMEOUT_MS * self.plan.timeout_factor();
         let mut why = String::from("no attempt was made");
         while self.now < deadline {
-            self.until(self.now + 500)?;
-            match self.works() {
-                Ok(()) => return self.settle(),
+            self.run_until(self.now + 500)?;
+            match self.check_all_follow_one_leader() {
+                Ok(()) => return self.check_writes_and_agreement(),
                 Err(reason) => why = reason,
             }
         }
-        Err(format!("the group does not recover: {why}\n{}", self.describe()))
+        Err(format!("the group does not recover: {why}\n{}", self.describe_members_and_requests()))
     }
 
     /// Describes each member in one line, for failure messages.
-    fn describe(&self) -> String {
-        let line = |(id, member): (&u64, &Member)| match &member.process {
-            None => format!("member {id}: no process, ended: {}\n", member.ended),
+    fn describe_members_and_requests(&self) -> String {
+        let describe_member = |(id, member): (&u64, &Member)| match &member.process {
+            None => format!("member {id}: no process, ended: {}\n", member.is_permanently_stopped),
             Some(process) => {
                 let view = process.shared.view.read();
                 let leadership = *process.shared.leadership_tx.borrow();
@@ -51,29 +52,31 @@ impl World {
                 format!("member {id}: {leadership:?}, {applied:?}, {published:?}, {core:?}\n")
             }
         };
-        let waiting = |((member, _), waiting): (&(u64, Ticket), &Waiting)| match waiting {
-            Waiting::Call { call, .. } => {
-                let asked = self.history.operation(*call);
-                format!("call {call} waits at member {member}: {asked:?}\n")
-            }
-            Waiting::Membership => format!("a change waits at member {member}\n"),
-        };
-        let waiting = self.tickets.iter().map(waiting);
-        self.members.iter().map(line).chain(waiting).collect()
+        let describe_request =
+            |((member, _), request): (&(u64, Ticket), &PendingRequest)| match request {
+                PendingRequest::Call { call, .. } => {
+                    let operation = self.history.operation(*call);
+                    format!("call {call} waits at member {member}: {operation:?}\n")
+                }
+                PendingRequest::Membership => format!("a change waits at member {member}\n"),
+            };
+        let request_lines = self.pending_requests.iter().map(describe_request);
+        self.members.iter().map(describe_member).chain(request_lines).collect()
     }
 
     /// Whether there is one leader that all members follow.
-    fn works(&self) -> Result<(), String> {
-        let group = || self.members.iter().filter(|(_, member)| !member.estranged);
-        let lives = || group().filter_map(|(id, member)| Some((*id, member.process.as_ref()?)));
-        let leaders: Vec<_> = lives()
+    fn check_all_follow_one_leader(&self) -> Result<(), String> {
+        let group = || self.members.iter().filter(|(_, member)| !member.is_in_other_group);
+        let running_members =
+            || group().filter_map(|(id, member)| Some((*id, member.process.as_ref()?)));
+        let leaders: Vec<_> = running_members()
             .filter(|(_, process)| process.shared.leadership_tx.borrow().is_leader)
             .collect();
         let [(leader, process)] = leaders[..] else {
             return Err(format!("{} members lead", leaders.len()));
         };
         let members = process.shared.view.read().applied.members.clone();
-        for (id, other) in lives().filter(|(id, _)| members.contains(*id)) {
+        for (id, other) in running_members().filter(|(id, _)| members.contains(*id)) {
             if other.shared.leadership_tx.borrow().leader != Some(leader) {
                 return Err(format!("member {id} does not follow {leader}"));
             }
@@ -82,43 +85,50 @@ impl World {
     }
 
     /// Checks writes, then reads, and finally that all members agree.
-    fn settle(&mut self) -> Result<(), String> {
+    fn check_writes_and_agreement(&mut self) -> Result<(), String> {
         // Requests from the time of the faults end first: a single caller makes
         // no others meanwhile.
-        let old: Vec<_> = self.tickets.keys().copied().collect();
+        let old_requests: Vec<_> = self.pending_requests.keys().copied().collect();
         // On a slow disk a request waits for more ticks, and each of them takes longer.
-        let deadline = self.now + OLD_CALLS_MS * self.plan.patience().pow(2);
-        while old.iter().any(|ticket| self.tickets.contains_key(ticket)) {
+        let deadline = self.now + OLD_REQUEST_TIMEOUT_MS * self.plan.timeout_factor().pow(2);
+        while old_requests.iter().any(|ticket| self.pending_requests.contains_key(ticket)) {
             if self.now > deadline {
-                return Err(format!("a call is never answered\n{}", self.describe()));
+                return Err(format!(
+                    "a call is never answered\n{}",
+                    self.describe_members_and_requests()
+                ));
             }
-            self.until(self.now + 100)?;
+            self.run_until(self.now + 100)?;
         }
         self.callers.iter_mut().for_each(|caller| caller.workload = Workload::Writes);
         let before = self.history.acknowledged();
-        self.until(self.now + 5_000 * self.plan.patience())?;
+        self.run_until(self.now + 5_000 * self.plan.timeout_factor())?;
         if self.history.acknowledged() == before {
-            return Err(format!("the mended group takes no writes\n{}", self.describe()));
+            return Err(format!(
+                "the mended group takes no writes\n{}",
+                self.describe_members_and_requests()
+            ));
         }
-        self.queue.retain(|_, event| !matches!(event, Event::Call { .. }));
+        self.queue.retain(|_, event| !matches!(event, SimEvent::SendRequest { .. }));
         self.callers.iter_mut().for_each(|caller| caller.workload = Workload::Reads);
-        self.until(self.now + 6_000 * self.plan.patience())?;
+        self.run_until(self.now + 6_000 * self.plan.timeout_factor())?;
         let newest = self.history.newest();
-        let Some(leader) = self.leader() else {
+        let Some(leader) = self.leader_process() else {
             return Err("the mended group has lost its leader again".into());
         };
         let (members, position, digest) = {
             let view = leader.shared.view.read();
             (view.applied.members.clone(), view.applied.position, view.digest)
         };
-        for (id, member) in self.members.iter().filter(|(_, member)| !member.estranged) {
+        for (id, member) in self.members.iter().filter(|(_, member)| !member.is_in_other_group) {
             let Some(process) = &member.process else { continue };
             let view = process.shared.view.read();
             if !members.contains(*id) {
                 // A member that knows none of the remaining ones cannot ask
                 // them.
-                let knows = view.applied.members.ids().iter().any(|id| members.contains(*id));
-                if knows {
+                let knows_remaining_member =
+                    view.applied.members.ids().iter().any(|id| members.contains(*id));
+                if knows_remaining_member {
                     return Err(format!("member {id} was removed and is not told"));
                 }
                 continue;

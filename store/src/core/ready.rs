@@ -1,0 +1,135 @@
+//! Carries out the work that Raft has collected.
+//!
+//! The crate `raft` does no I/O. It collects the messages to send and the entries to save in a
+//! `Ready`. `RaftNode::handle_ready` goes through that work in a safe order, and calls back into
+//! this file to send a message, to time a disk sync, or to save a snapshot from the leader.
+
+use std::time::Duration;
+
+use raft::eraftpb::{HardState, Message, MessageType};
+
+use super::snapshots::{self, OutgoingSnapshots, ReceivedSnapshot};
+use super::timing::{Timing, ticks_of};
+use super::{Core, Effects, fatal_log_error};
+use crate::checkpointer::Checkpointer;
+use crate::log::{LogError, LogStore, Position};
+use crate::members::Members;
+use crate::messages::peer::PeerMessage;
+use crate::raft_node::ReadyHandler;
+use crate::state::{Meta, encode_meta};
+use crate::state_machine::StateMachine;
+use crate::types::StoreError;
+use crate::view::{Applied, Shared};
+
+impl<L: LogStore> Core<L> {
+    /// Handles one `Ready`: sends Raft's messages, saves its new log entries, and applies the
+    /// entries that are committed.
+    pub(super) fn process_ready(&mut self, effects: &mut impl Effects) -> Result<(), StoreError> {
+        // Send the messages and save the new entries.
+        let mut context = ReadyContext {
+            effects: &mut *effects,
+            member: self.member,
+            applied: &self.applied,
+            machine: &self.machine,
+            shared: &self.shared,
+            checkpointer: &mut *self.checkpointer,
+            outgoing_snapshots: &mut self.outgoing_snapshots,
+            received_snapshot: &mut self.received_snapshot,
+            ticks: self.ticks,
+            timing: &mut self.timing,
+            sync_started_at: Duration::ZERO,
+            failed_snapshot_receivers: Vec::new(),
+        };
+        let output = self.node.handle_ready(&mut context).map_err(fatal_log_error)?;
+        let failed_snapshot_receivers = context.failed_snapshot_receivers;
+        self.publish_last_log_position();
+
+        // Apply the committed entries, and answer the clients.
+        self.apply_and_answer(output, effects)?;
+
+        // Let Raft make a new offer for each snapshot that could not be sent.
+        for id in failed_snapshot_receivers {
+            self.node.report_snapshot_failure(id);
+        }
+        Ok(())
+    }
+}
+
+/// The parts of the core that are needed while the Raft node handles one `Ready`. They are
+/// borrowed one by one, because the Raft node is itself a part of the core.
+struct ReadyContext<'a, E> {
+    effects: &'a mut E,
+    member: u64,
+    applied: &'a Applied,
+    machine: &'a StateMachine,
+    shared: &'a Shared,
+    checkpointer: &'a mut dyn Checkpointer,
+    outgoing_snapshots: &'a mut OutgoingSnapshots,
+    received_snapshot: &'a mut Option<ReceivedSnapshot>,
+    ticks: u64,
+    timing: &'a mut Timing,
+    /// The time at which the current write to the log began.
+    sync_started_at: Duration,
+    /// The members for which Raft wanted a snapshot that cannot be sent now.
+    failed_snapshot_receivers: Vec<u64>,
+}
+
+impl<L: LogStore, E: Effects> ReadyHandler<L> for ReadyContext<'_, E> {
+    fn send(&mut self, mut message: Message) {
+        let to = message.to;
+
+        // Raft's snapshot message contains only a log position. Add a summary of the state at
+        // that position, and keep the state so that the follower can download it.
+        if message.get_msg_type() == MessageType::MsgSnapshot {
+            let position = snapshots::offered_position(&message);
+            if position != self.applied.position {
+                self.failed_snapshot_receivers.push(to);
+                return;
+            }
+            let meta =
+                Meta::from_machine(self.machine, self.applied.clone(), self.machine.revision());
+            message.mut_snapshot().data = encode_meta(&meta).into();
+            let entries = self.machine.entries().clone();
+            self.outgoing_snapshots.start_transfer(to, position, entries, self.ticks);
+        }
+
+        debug_assert_ne!(to, self.member);
+        self.effects.send(to, PeerMessage::Raft(Box::new(message)));
+    }
+
+    fn before_log_sync(&mut self) {
+        self.sync_started_at = self.effects.now();
+    }
+
+    fn after_log_sync(&mut self) {
+        let sync_duration = self.effects.now().saturating_sub(self.sync_started_at);
+        self.shared.counters.record_sync(sync_duration);
+        self.timing.note_sync(self.ticks, ticks_of(sync_duration));
+    }
+
+    fn restore_snapshot(
+        &mut self,
+        log: &mut L,
+        position: Position,
+        hard_state: &HardState,
+    ) -> Result<Members, LogError> {
+        let snapshot = match self.received_snapshot.as_ref() {
+            Some(snapshot) if snapshot.meta.applied.position == position => snapshot,
+            _ => {
+                let reason = "Raft wants to install a snapshot whose data was not received";
+                return Err(LogError::Damaged(reason.into()));
+            }
+        };
+        let to_log_error =
+            |error: StoreError| LogError::Io { doing: "replaced", reason: error.to_string() };
+
+        // Save the snapshot, reset the log, and then make the snapshot the current state. If the
+        // process crashes between these steps, the next start completes them.
+        let entries = snapshot.machine.entries();
+        self.checkpointer.save_received_snapshot(&snapshot.meta, entries).map_err(to_log_error)?;
+        log.reset(position, hard_state)?;
+        self.checkpointer.adopt_received_snapshot().map_err(to_log_error)?;
+
+        Ok(snapshot.meta.applied.members.as_ref().clone())
+    }
+}
