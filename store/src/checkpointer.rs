@@ -1,31 +1,31 @@
-//! Saves the applied state in the background, so that the log before it can be
-//! dropped.
+//! Saves the applied state to disk in the background, so that older log entries can be deleted.
 //!
-//! A thread writes snapshots and the state tree from the published state, so
-//! writes never wait for either: the log alone makes them durable. It starts
-//! after a certain amount of new log, never by the clock, so an idle store
+//! The state is saved in two forms: a snapshot file, and the *state tree*, which is a `sled`
+//! database that allows a fast start. A background thread writes both from the published state.
+//! Clients' writes never wait for that thread, because the log alone makes them durable. The thread
+//! starts work when the log has grown by a certain amount, never on a timer, so an idle store
 //! writes nothing.
 //!
-//! A checkpoint is due after `snapshot_log_bytes` of log, or as much log as the
-//! state is large, which keeps its cost in proportion to the writes. It first
-//! writes a snapshot, which allows the log before it to be dropped. Then it
-//! updates the state tree with the difference to the last save, however often a
-//! key changed in between. A clean close saves only the tree.
+//! A checkpoint is due when the log has grown by `snapshot_log_bytes` or by the size of the state,
+//! whichever is larger. This keeps the cost of checkpoints proportional to the writes. A checkpoint
+//! first writes a snapshot, which allows the log entries before the snapshot to be deleted. Then it
+//! writes the differences since the last save to the state tree, so each key is written once,
+//! however often it changed. A clean shutdown saves only the state tree.
 //!
-//! If the log grows much faster than the checkpointer works, the driver waits:
-//! slow writes are better than a full disk.
+//! If the log grows much faster than the checkpointer works, the driver waits for the checkpointer,
+//! because slow writes are better than a full disk.
 //!
-//! A tree that takes far more space than its content is deleted and rewritten,
-//! after a save or at the start. One that could not be saved is deleted too.
+//! If the state tree takes far more disk space than its content needs, the tree is deleted and
+//! rewritten. This is checked after each save and at startup. A tree that could not be saved is
+//! deleted too.
 //!
-//! If the disk has no room for a snapshot, the log is kept instead, and the
-//! next checkpoint tries again. Only a failed write to the log itself stops the
-//! store.
+//! If the disk has no room for a snapshot, the log is kept instead, and the next checkpoint tries
+//! again. Only a failed write to the log itself stops the store.
 //!
-//! The last saved state keeps entries in memory that were deleted since. So a
-//! state that has become much smaller is saved again, regardless of the amount
-//! of new log. The end of a job wakes the driver, since the state may have
-//! shrunk meanwhile and no further write may come.
+//! The checkpointer keeps the last saved state in memory, including entries that have been deleted
+//! since. To free that memory, a state that has become much smaller is saved again, even if the log
+//! has hardly grown. The thread wakes the driver after each job, because the state may have shrunk
+//! during the job, and there may be no further write that wakes the driver.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -45,52 +45,55 @@ use crate::state_machine::Entries;
 use crate::types::{Revision, StoreError};
 use crate::view::{Shared, View};
 
-/// The driver waits when the log exceeds this multiple of the amount after
-/// which a checkpoint is due.
+/// The driver waits for a running checkpoint if the log has grown by more than this multiple of the
+/// amount that makes a checkpoint due.
 const MAX_LOG_BACKLOG_FACTOR: u64 = 4;
 
-/// Bytes of history saved with the tree, from which watches can resume after a
-/// restart. Every start reads them.
+/// The maximum bytes of watch history that are saved in the state tree, so that watches can resume
+/// after a restart. The store reads this history at every start.
 const SAVED_HISTORY_BYTES: usize = 4 << 20;
 
-/// Maximum size of the tree: a multiple of the state, plus a constant.
+/// The state tree's files may take this multiple of the state's size, plus `TREE_SLACK_BYTES`. A
+/// larger tree is deleted and rewritten.
 const MAX_TREE_SIZE_FACTOR: u64 = 4;
 const TREE_SLACK_BYTES: u64 = 32 << 20;
 
-/// A state is saved again when it has shrunk by this factor, if the saved one
-/// is large enough.
+/// The state is saved again when it has shrunk by this factor since the last save, unless the saved
+/// state was smaller than `SHRINK_CHECK_MIN_BYTES`.
 const SHRINK_FACTOR: u64 = 4;
 const SHRINK_CHECK_MIN_BYTES: u64 = 4 << 20;
 
-/// Allowance for file sizes being rounded up, and for one round of the driver.
+/// Extra disk space in the size estimate. It allows for file sizes that are rounded up, and for the
+/// batch of requests that the driver is currently writing.
 const DISK_SLACK_BYTES: u64 = 32 << 20;
 
-/// Maximum disk space of a store whose live keys and values take `state_bytes`,
-/// however often they are written.
+/// Returns the maximum disk space that a store needs if its live keys and values take
+/// `state_bytes`. The limit applies no matter how often the keys are written.
 pub(crate) fn max_disk_bytes(
     state_bytes: u64,
     snapshot_log_bytes: u64,
     kept_log_bytes: u64,
 ) -> u64 {
-    // Log before a checkpoint, during a checkpoint, overhead of frames, and log
-    // kept for slow followers.
+    // The log consists of four parts: the entries that make a checkpoint due, the entries that
+    // arrive during the checkpoint, the overhead of their encoding, and the entries that are kept
+    // for slow followers.
     let log =
         snapshot_log_bytes.max(state_bytes) * (1 + MAX_LOG_BACKLOG_FACTOR + 1) + kept_log_bytes;
-    // The old snapshot is deleted after the new one is complete.
+    // Two snapshots can exist at once, because the old snapshot is deleted only after the new
+    // snapshot is complete.
     let snapshots = 2 * state_bytes;
-    // A save may add the whole state once more before the tree counts as too
-    // large.
+    // The tree's size is checked only after a save, and a save can add the whole state once more.
     let tree = TREE_SLACK_BYTES + (MAX_TREE_SIZE_FACTOR + 1) * state_bytes;
     log + snapshots + tree + DISK_SLACK_BYTES
 }
 
 /// Saves the applied state, so that the log can be truncated.
 pub(crate) trait Checkpointer: Send {
-    /// Counts applied log.
+    /// Records that `bytes` more bytes of the log have been applied.
     fn record_applied_bytes(&mut self, bytes: u64);
 
-    /// Starts a checkpoint if one is due. Returns the position up to which the
-    /// log may be dropped, once after each checkpoint.
+    /// Starts a checkpoint if one is due. If a checkpoint has finished since the last call, returns
+    /// the position up to which the log may be deleted. Otherwise returns `None`.
     fn checkpoint_if_due(
         &mut self,
         state_bytes: u64,
@@ -98,31 +101,35 @@ pub(crate) trait Checkpointer: Send {
         applied: Position,
     ) -> Result<Option<Position>, StoreError>;
 
-    /// Writes a state received from the leader. It is durable on return, but
-    /// not yet valid: the caller replaces the log, then calls
-    /// [`Checkpointer::adopt`]. After a crash in between, the next start
-    /// completes this.
+    /// Writes a snapshot that was received from the leader to disk. The snapshot is durable when
+    /// this method returns, but it is not yet in use. The caller must next reset the log, and then
+    /// call [`Checkpointer::adopt_received_snapshot`]. If the process crashes between these steps,
+    /// the next start completes them.
     fn save_received_snapshot(&mut self, meta: &Meta, entries: &Entries) -> Result<(), StoreError>;
 
-    /// Makes the received state the current one.
+    /// Makes the snapshot that was received from the leader this member's current snapshot.
     fn adopt_received_snapshot(&mut self) -> Result<(), StoreError>;
 
-    /// Makes a checkpoint due that keeps no earlier file.
+    /// Requests a checkpoint that replaces the snapshot and all files of the state tree. This is
+    /// needed when the encryption key is rotated.
     fn request_rewrite(&mut self) {}
 
-    /// The result of the last [`Checkpointer::rewrite`]; `None` until it has ended.
+    /// Returns the result of the last [`Checkpointer::request_rewrite`], or `None` if the rewrite
+    /// has not finished yet.
     fn rewrite_result(&self) -> Option<Result<(), StoreError>> {
         Some(Ok(()))
     }
 
-    /// Saves the state and stops.
+    /// Saves the applied state and stops the checkpointer.
     fn close(&mut self) -> Result<(), StoreError>;
 }
 
-/// In-memory fake. Nothing is replayed, so only slow followers need the log.
+/// The checkpointer of an in-memory store, which saves nothing. Such a store never replays its log,
+/// so the log is needed only for slow followers.
 pub(crate) struct MemoryCheckpointer;
 
-/// Maximum log of a store in memory, and what remains when it is truncated.
+/// The log of an in-memory store is truncated when it exceeds this size. The next constant is the
+/// amount of log that is kept for slow followers.
 const MEMORY_LOG_BYTES: u64 = 1 << 20;
 pub(crate) const MEMORY_KEPT_BYTES: u64 = MEMORY_LOG_BYTES / 2;
 
@@ -151,25 +158,26 @@ impl Checkpointer for MemoryCheckpointer {
     }
 }
 
-/// The checkpointer of a store on disk, as the driver sees it.
+/// The checkpointer of a store on disk. The driver uses it to send jobs to the background thread
+/// that writes the files.
 pub(crate) struct DiskCheckpointer {
     jobs_tx: SyncSender<CheckpointJob>,
     done_rx: Receiver<Result<JobOutcome, StoreError>>,
     thread: Option<JoinHandle<()>>,
     snapshot_dir: PathBuf,
     cipher: Arc<Cipher>,
-    /// Position of a received state that is not adopted yet.
+    /// The log position of a snapshot that was received from the leader but is not in use yet.
     received_position: Option<Position>,
     snapshot_log_bytes: u64,
-    /// Log since the start of the last checkpoint.
+    /// The bytes of log that have been applied since the last checkpoint started.
     log_bytes_since_checkpoint: u64,
-    /// Bytes of the state when it was last saved.
+    /// The size of the state, in bytes, when the state was last saved.
     saved_bytes: u64,
     is_job_running: bool,
     rewrite_progress: RewriteProgress,
 }
 
-/// Progress of [`Checkpointer::rewrite`].
+/// The progress of a rewrite that was requested with [`Checkpointer::request_rewrite`].
 #[derive(PartialEq)]
 enum RewriteProgress {
     Due,
@@ -179,55 +187,57 @@ enum RewriteProgress {
 }
 
 enum CheckpointJob {
-    /// Snapshot and tree.
+    /// Writes a snapshot and updates the state tree.
     Checkpoint,
-    /// Snapshot, and a tree from scratch.
+    /// Writes a snapshot, then deletes the state tree and writes a new tree.
     Rewrite,
-    /// The tree alone.
+    /// Updates the state tree without writing a snapshot.
     Save,
-    /// Nothing more.
+    /// Stops the background thread.
     Stop,
 }
 
-/// The result of a job.
+/// The result of a job that the checkpointer's thread has finished.
 struct JobOutcome {
-    /// The position that a new snapshot covers.
+    /// The log position of the new snapshot, or `None` if the job wrote no snapshot.
     covered: Option<Position>,
-    /// Size of the saved state, including writes made after the job was queued.
+    /// The size of the saved state in bytes. It includes writes that were applied after the job was
+    /// queued.
     saved_bytes: u64,
 }
 
-/// State of the checkpointer's thread.
+/// The data of the background thread that writes snapshots and the state tree.
 pub(crate) struct CheckpointWorker {
     pub(crate) shared: Arc<Shared>,
     pub(crate) state: Box<dyn StateStore>,
     pub(crate) snapshots: PathBuf,
     pub(crate) cipher: Arc<Cipher>,
-    /// Content of the state tree.
+    /// The entries that the state tree on disk currently contains.
     pub(crate) saved: Entries,
     pub(crate) saved_revision: Revision,
 }
 
 impl DiskCheckpointer {
-    /// Starts the thread. `uncovered_log_bytes` is the amount of log that no snapshot
-    /// covers yet.
+    /// Starts the checkpointer's background thread. `uncovered_log_bytes` is the size of the log
+    /// entries that are newer than the last snapshot.
     pub(crate) fn start(
         mut worker: CheckpointWorker,
         driver_tx: WeakSender<Request>,
         snapshot_log_bytes: u64,
         mut uncovered_log_bytes: u64,
     ) -> Result<Self, StoreError> {
-        // One job at a time: the driver waits for the result before it sends
-        // another.
+        // The channels need room for only one item, because the driver waits for a job's result
+        // before it sends the next job.
         let (jobs_tx, jobs_rx) = sync_channel(1);
         let (done_tx, done_rx) = sync_channel(1);
         let snapshot_dir = worker.snapshots.clone();
         let cipher = worker.cipher.clone();
         let saved_bytes = worker.shared.view.read().bytes;
         if worker.is_tree_oversized(saved_bytes) {
-            // At once: it may have filled the disk that the first write needs.
+            // Delete the oversized tree right away. It may have filled the disk, and the first
+            // write needs free space.
             worker.delete_tree()?;
-            // Makes a checkpoint due.
+            // Pretend that the log has grown enough, so that a checkpoint rebuilds the tree.
             uncovered_log_bytes = snapshot_log_bytes.max(saved_bytes);
         }
         worker.publish_disk_usage()?;
@@ -258,7 +268,7 @@ impl DiskCheckpointer {
         Ok(())
     }
 
-    /// Waits for the current job.
+    /// Waits until the running job has finished, if there is one.
     fn wait_for_running_job(&mut self) -> Result<(), StoreError> {
         if self.is_job_running {
             let job_result = self.done_rx.recv().map_err(|_| thread_panicked_error())?;
@@ -267,7 +277,8 @@ impl DiskCheckpointer {
         Ok(())
     }
 
-    /// Notes the end of a job. Returns the position that its snapshot covers.
+    /// Records that the running job has finished. Returns the log position of the job's snapshot,
+    /// or `None` if the job wrote no snapshot.
     fn record_job_result(
         &mut self,
         job_result: Result<JobOutcome, StoreError>,
@@ -296,6 +307,8 @@ impl Checkpointer for DiskCheckpointer {
     ) -> Result<Option<Position>, StoreError> {
         let checkpoint_threshold = self.snapshot_log_bytes.max(state_bytes).max(1);
         let mut covered = None;
+        // Collect the result of the running job. Block until the job has finished only if the log
+        // has grown far beyond the threshold.
         if self.is_job_running {
             let job_result = if self.log_bytes_since_checkpoint
                 > checkpoint_threshold.saturating_mul(MAX_LOG_BACKLOG_FACTOR)
@@ -326,8 +339,8 @@ impl Checkpointer for DiskCheckpointer {
     }
 
     fn save_received_snapshot(&mut self, meta: &Meta, entries: &Entries) -> Result<(), StoreError> {
-        // A running checkpoint would delete the received snapshot as an older
-        // one.
+        // A checkpoint deletes all other snapshot files as outdated. Wait for a running checkpoint,
+        // so that it cannot delete the received snapshot.
         self.wait_for_running_job()?;
         snapshot_file::write_received(&self.snapshot_dir, meta, entries, &self.cipher)
             .map_err(|error| StoreError::Disk(error.to_string()))?;
@@ -385,7 +398,8 @@ impl CheckpointWorker {
             if done_tx.send(job_result).is_err() {
                 return;
             }
-            // A full queue keeps the driver awake anyway.
+            // Wake the driver. If its queue is full, the driver is awake anyway, so the error is
+            // ignored.
             if let Some(driver_tx) = driver_tx.upgrade() {
                 let _ = driver_tx.try_send(Request::Wake);
             }
@@ -398,7 +412,8 @@ impl CheckpointWorker {
                 Ok(position) => Some(position),
                 Err(error) if error.is_disk_full() => {
                     tracing::warn!(%error, "no room for a snapshot, keeping the log instead");
-                    // Zero disables the shrink check, so a full disk causes no retry loop.
+                    // A saved size of zero keeps a shrinking state from triggering another
+                    // checkpoint. Otherwise a full disk would cause endless retries.
                     return Ok(JobOutcome { covered: None, saved_bytes: 0 });
                 }
                 Err(error) => return Err(StoreError::Disk(error.to_string())),
@@ -414,22 +429,23 @@ impl CheckpointWorker {
             save_result = self.save_tree();
         }
         if let Err(error) = &save_result {
-            // Snapshot and log hold all of its content.
+            // Deleting the tree is safe, because the snapshot and the log contain the same data.
             tracing::warn!(%error, "the state tree is not saved, removing it until the next time");
             self.delete_tree()?;
         }
-        // Frees entries that only the previously saved state held.
+        // Return free memory to the operating system, such as the memory of entries that only the
+        // previously saved state still referred to.
         skiff_malloc::trim();
         self.publish_disk_usage()?;
         Ok(JobOutcome { covered, saved_bytes: save_result.unwrap_or(0) })
     }
 
-    /// Whether the tree's files are too large for a state of `state_bytes`.
+    /// Returns whether the state tree's files are too large for a state of `state_bytes`.
     fn is_tree_oversized(&self, state_bytes: u64) -> bool {
         self.state.size_bytes() > TREE_SLACK_BYTES + MAX_TREE_SIZE_FACTOR * state_bytes
     }
 
-    /// Publishes the size of tree and snapshots.
+    /// Updates the metric for the disk space that the state tree and the snapshots take.
     fn publish_disk_usage(&self) -> Result<(), StoreError> {
         let snapshot_bytes = snapshot_file::total_bytes(&self.snapshots)
             .map_err(|error| StoreError::Disk(error.to_string()))?;
@@ -438,14 +454,15 @@ impl CheckpointWorker {
         Ok(())
     }
 
-    /// Deletes the tree. The next save writes everything.
+    /// Deletes the state tree. The next save then writes all entries again.
     fn delete_tree(&mut self) -> Result<(), StoreError> {
         self.saved = Entries::new();
         self.saved_revision = Revision(0);
         self.state.delete_all().map_err(|error| StoreError::Disk(error.to_string()))
     }
 
-    /// Writes the changes since the last save. Returns the bytes of the state.
+    /// Writes the changes since the last save to the state tree. Returns the size of the whole
+    /// state in bytes.
     fn save_tree(&mut self) -> Result<u64, StateError> {
         let (entries, events, meta, state_bytes) = {
             let view = self.shared.view.read();
@@ -484,8 +501,8 @@ fn meta_of_view(view: &View) -> Meta {
     }
 }
 
-/// Returns the keys whose entries differ. The cost is that of the changes,
-/// since both maps share everything else.
+/// Returns one change for each key whose entry differs between `old` and `new`. The time depends
+/// only on the number of changes, because the two maps share their unchanged parts in memory.
 pub(crate) fn diff_entries(old: &Entries, new: &Entries) -> Vec<EntryChange> {
     old.diff(new)
         .map(|item| match item {

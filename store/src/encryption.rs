@@ -1,16 +1,16 @@
-//! Encryption at rest: values marked `encrypted` are ciphertext wherever they
-//! touch a disk.
+//! Encryption at rest: values that are marked `encrypted` are written to disk only as ciphertext.
 //!
-//! AES-256-GCM under the store's current key, with a random
-//! nonce per value and the entry's key as associated data, so that a ciphertext
-//! moved under another key does not decrypt. Memory and readers see plaintext;
-//! the log, the state tree and snapshots see only ciphertext.
+//! Values are encrypted with AES-256-GCM and the store's current encryption key. Each value gets a
+//! random nonce. The entry's key (its name in the store) is the associated data, so a ciphertext
+//! that is moved to another entry cannot be decrypted. In memory, and for readers, values are
+//! plaintext. The log, the state tree and snapshots contain only ciphertext.
 //!
-//! A random 96-bit nonce stays safe for 2³² encryptions under one key, far more
-//! than a cluster writes secrets in its life.
+//! A random 96-bit nonce is safe for 2³² encryptions with one encryption key. A cluster writes far
+//! fewer Secrets than that in its lifetime.
 //!
-//! A ciphertext does not name its key. Decryption tries the current key and then
-//! the others, and the tag tells which one fits. So a rotation changes no format.
+//! A ciphertext does not record which encryption key was used. Decryption tries the current key
+//! first and then the other keys, and the authentication tag shows which key is right. Rotating the
+//! key therefore needs no change of the data format.
 
 use std::sync::Arc;
 
@@ -20,17 +20,18 @@ use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use ring::hmac;
 use ring::rand::{SecureRandom, SystemRandom};
 
-/// Bytes that encryption adds to a value: nonce and tag.
+/// The number of bytes that encryption adds to a value, for the nonce and the authentication tag.
 pub(crate) const ENCRYPTION_OVERHEAD_BYTES: usize = NONCE_LEN + 16;
 
-/// Sixteen hexadecimal digits that identify an encryption key without revealing it.
+/// Returns sixteen hexadecimal digits that identify an encryption key without revealing the key.
 pub fn key_id(key: &[u8; 32]) -> String {
     fingerprint_to_key_id(fingerprint(key))
 }
 
 /// Encrypts and decrypts values.
 pub(crate) struct Cipher {
-    /// Never empty. The first key is the current one.
+    /// All keys that can decrypt. The list is never empty, and its first key is the current key,
+    /// which encrypts.
     keys: RwLock<Vec<Arc<CipherKey>>>,
     random: SystemRandom,
 }
@@ -40,21 +41,23 @@ struct CipherKey {
     fingerprint: [u8; 8],
 }
 
-/// A value cannot be decrypted: wrong key or damaged bytes.
+/// The error for a value that cannot be decrypted, because the key is wrong or the bytes are
+/// damaged.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
 #[error("a value cannot be decrypted (wrong key or damaged bytes)")]
 pub(crate) struct EncryptionError;
 
-// The released `Backup` is unwind safe, which `parking_lot` does not pass on.
+// The public type `Backup` contains a `Cipher`, and must stay unwind safe for compatibility with
+// earlier releases. The lock from `parking_lot` does not implement this trait.
 impl std::panic::RefUnwindSafe for Cipher {}
 
 impl Cipher {
-    /// A cipher under `key`.
+    /// Creates a cipher that encrypts and decrypts with `key`.
     pub(crate) fn new(key: &[u8; 32]) -> Result<Self, EncryptionError> {
         Self::with_decryption_keys(key, &[])
     }
 
-    /// A cipher under `key` that also decrypts with `others`.
+    /// Creates a cipher that encrypts with `key`, and decrypts with `key` or any key in `others`.
     pub(crate) fn with_decryption_keys(
         key: &[u8; 32],
         others: &[[u8; 32]],
@@ -67,7 +70,8 @@ impl Cipher {
         Ok(cipher)
     }
 
-    /// Decrypts with `key`, too. With `is_current` it also encrypts from now on.
+    /// Adds `key` to the keys that can decrypt. If `is_current` is true, new values are also
+    /// encrypted with `key` from now on.
     pub(crate) fn add_key(&self, key: &[u8; 32], is_current: bool) -> Result<(), EncryptionError> {
         let unbound = UnboundKey::new(&AES_256_GCM, key).map_err(|_| EncryptionError)?;
         let new_key = CipherKey { key: LessSafeKey::new(unbound), fingerprint: fingerprint(key) };
@@ -86,29 +90,31 @@ impl Cipher {
         Ok(())
     }
 
-    /// A cipher with the current key alone, which no rotation changes.
+    /// Returns a separate cipher that has only the current key. Later key rotations do not affect
+    /// the returned cipher.
     pub(crate) fn with_current_key_only(&self) -> Self {
         Self { keys: RwLock::new(self.keys.read()[..1].to_vec()), random: SystemRandom::new() }
     }
 
-    /// Whether one of the keys has this [`key_id`].
+    /// Returns whether the cipher has a key whose [`key_id`] is `id`.
     pub(crate) fn has_key_id(&self, id: &str) -> bool {
         self.keys.read().iter().any(|key| fingerprint_to_key_id(key.fingerprint) == id)
     }
 
-    /// The [`key_id`] of the current key.
+    /// Returns the [`key_id`] of the key that currently encrypts.
     pub(crate) fn current_key_id(&self) -> String {
         fingerprint_to_key_id(self.current_fingerprint())
     }
 
-    /// Eight bytes that identify the current key. Kept in the
-    /// data directory, so that a wrong key is refused at open, not at the
-    /// first secret.
+    /// Returns eight bytes that identify the current key. They are saved in the data directory, so
+    /// that a wrong key is detected when the store is opened, and not only when the first Secret is
+    /// read.
     pub(crate) fn current_fingerprint(&self) -> [u8; 8] {
         self.keys.read()[0].fingerprint
     }
 
-    /// Encrypts `plain` as a value of `key`: nonce, ciphertext, tag.
+    /// Encrypts `plain`, which is the value of the entry named `key`. The result consists of the
+    /// nonce, the ciphertext and the authentication tag.
     pub(crate) fn encrypt(&self, key: &str, plain: &[u8]) -> Result<Vec<u8>, EncryptionError> {
         let mut nonce = [0; NONCE_LEN];
         self.random.fill(&mut nonce).map_err(|_| EncryptionError)?;
@@ -145,7 +151,7 @@ fn fingerprint(key: &[u8; 32]) -> [u8; 8] {
     std::array::from_fn(|index| tag.as_ref()[index])
 }
 
-/// A fingerprint as a [`key_id`].
+/// Formats a key's fingerprint as hexadecimal digits, which gives its [`key_id`].
 pub(crate) fn fingerprint_to_key_id(fingerprint: [u8; 8]) -> String {
     format!("{:016x}", u64::from_be_bytes(fingerprint))
 }

@@ -1,14 +1,16 @@
-//! Entry point for fuzzing: records from disk, a backup or a peer.
+//! The entry point for fuzzing the decoders of records. Records come from the disk, a backup or
+//! another member.
 //!
-//! Checksums are added here, so that inputs get past them: a record with a right
-//! checksum may still come from a broken or newer member.
+//! This module adds a valid checksum to each input, so that the input reaches the decoder. That is
+//! realistic, because a faulty or newer member can send an invalid record with a valid checksum.
 
 use crate::encryption::Cipher;
 use crate::members::Proposal;
 use crate::messages::peer::PeerMessage;
 use crate::wire::{self, Kind};
 
-/// The body of one record. The first byte selects its type.
+/// Decodes `data` as one record, to check that no input causes a panic. The first byte selects the
+/// record's type, and the other bytes are its body.
 pub fn record(data: &[u8]) {
     let [kind, body @ ..] = data else { return };
     let Ok(cipher) = Cipher::new(&[7; 32]) else { return };
@@ -35,7 +37,8 @@ mod tests {
     proptest! {
         #[test]
         fn records(kind: u8, numbers in proptest::collection::vec(0_u32..5, 0..12), bytes: Vec<u8>) {
-            // Small numbers are counts, lengths and tags that a reader believes.
+            // Start the input with small numbers, because the decoders accept those as counts,
+            // lengths and tags.
             let body: Vec<u8> = numbers.iter().flat_map(|number| number.to_le_bytes()).collect();
             super::record(&[&[kind], &body[..], &bytes[..]].concat());
         }

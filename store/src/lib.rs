@@ -1,30 +1,34 @@
-//! A revisioned key-value store that does not lose what it acknowledged.
+//! The store: a key-value database that never loses a write that it has acknowledged.
 //!
-//! Writes go through a Raft log (`raft` over `raft-engine`, one `fdatasync`
-//! per batch), are applied to an in-memory ordered map of immutable entries
-//! and, in the same order, to a rebuildable state tree in `sled`. Reads come
-//! from snapshots of the map; watches read a window of recent history.
+//! A cluster must remember its objects even if a master crashes, and all masters must agree on the
+//! order of the changes. Kubernetes uses etcd for this, and Skiff uses this crate. The store knows
+//! nothing about Kubernetes or HTTP: keys are text, and values are bytes.
 //!
-//! Knows nothing of Kubernetes or HTTP: keys are text, values are bytes.
+//! Each write is first appended to a Raft log. The crate `raft` runs the protocol, and
+//! `raft-engine` keeps the log on disk, with one `fdatasync` for each batch of writes. The write is
+//! then applied to an ordered map of immutable entries in memory, and gets the next *revision*.
+//! Later, the changes are saved in the same order to a state tree in `sled`, which can be rebuilt
+//! if it is lost. Reads use snapshots of the map. Watches read a window of recent history.
 //!
-//! The modules in the order in which a write passes them:
+//! A write passes through the modules in this order:
 //!
-//! | module | part |
+//! | Module | Task |
 //! |---|---|
-//! | `types` | keys, revisions, transactions and errors |
-//! | `store` | the handle; validates a transaction on the caller's task |
-//! | `wire`, `encryption` | encode it, and encrypt marked values |
-//! | `messages` | the queue's requests, and the messages between members |
-//! | `driver` | the one thread that writes; collects the requests in batches |
-//! | `core` | all decisions, without a clock, a disk or a network |
-//! | `raft_node`, `members` | Raft, and the group's voters and learners |
-//! | `log`, `peers` | make an entry durable, and send it to the other members |
-//! | `state_machine` | applies a committed entry to the ordered map |
+//! | `types` | defines keys, revisions, transactions and errors |
+//! | `store` | is the callers' handle, and validates a transaction on the caller's task |
+//! | `wire`, `encryption` | encode the transaction, and encrypt the values that need it |
+//! | `messages` | defines the requests to the driver, and the messages between members |
+//! | `driver` | is the only thread that writes, and collects the requests in batches |
+//! | `core` | makes all decisions, without a clock, a disk or a network |
+//! | `raft_node`, `members` | run Raft, and track the group's voters and learners |
+//! | `log`, `peers` | save a log entry to disk, and send it to the other members |
+//! | `state_machine` | applies a committed log entry to the ordered map |
 //! | `view`, `stats` | publish the result to reads, watches and metrics |
 //!
-//! In the background `checkpointer` saves the applied state to `state`, so that the log can be
-//! truncated. `disk` loads both at the next start, and has backup and recovery. `etcd` replaces
-//! Raft and the disk with an external etcd. `sim`, `checker` and `fuzzing` serve tests.
+//! In the background, `checkpointer` saves the applied state to `state`, so that the log can be
+//! truncated. `disk` loads the saved state and the log at the next start, and also implements
+//! backup and recovery. `etcd` replaces Raft and the disk with an external etcd. `sim`, `checker`
+//! and `fuzzing` are only for tests.
 
 #![cfg_attr(not(test), warn(clippy::arithmetic_side_effects))]
 

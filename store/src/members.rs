@@ -1,13 +1,15 @@
-//! Members of the group: a part of the applied state, changed through the log.
+//! The list of the Raft group's members, and the changes to that list.
 //!
-//! [`Members`] has the five fields of Raft's joint consensus, so that our own
-//! codec can write them to disk, and the address of each member. The group
-//! assigns ids and never reuses them, so that a member that lost its disk
-//! cannot return and vote twice.
+//! The list is a part of the applied state, so it changes only through entries in the log.
 //!
-//! [`Members::plan`] decides whether a [`Change`] may be proposed,
-//! [`Members::follow`] returns the members after a committed one. Both are
-//! pure.
+//! [`Members`] copies the five fields of Raft's configuration (for joint consensus), so that the
+//! store's own encoding can write them to disk. It also has the address of each member. The group
+//! assigns the members' ids and never reuses an id, so that a member that has lost its disk cannot
+//! return and vote twice.
+//!
+//! [`Members::plan_change`] decides whether a [`Change`] may be proposed.
+//! [`Members::after_conf_change`] returns the members after a change was committed. Both are pure
+//! functions.
 
 use std::collections::BTreeMap;
 
@@ -16,18 +18,19 @@ use raft::eraftpb::{ConfChangeSingle, ConfChangeType, ConfChangeV2, ConfState};
 use crate::types::StoreError;
 use crate::wire::{self, Kind, Reader, WireError, put_bytes, put_u32, put_u64};
 
-/// Maximum number of voters. More of them only make each write wait for more
+/// The maximum number of voters in a group. More voters would only make each write wait for more
 /// disks.
 pub const MAX_VOTERS: usize = 5;
 
 /// Address and name of a member.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Contact {
-    /// `HOST:PORT` that its peers dial.
+    /// The `HOST:PORT` to which the other members connect.
     pub address: String,
-    /// A name for people, such as the host's.
+    /// A human-readable name for the member, such as its hostname.
     pub name: String,
-    /// The leader makes it a voter as soon as it has caught up.
+    /// Whether the leader should promote this learner to a voter as soon as the learner has caught
+    /// up with the log.
     pub promote: bool,
 }
 
@@ -36,39 +39,41 @@ pub struct Contact {
 pub(crate) struct Members {
     pub(crate) voters: Vec<u64>,
     pub(crate) learners: Vec<u64>,
-    /// Voters of the outgoing configuration while a change is under way.
+    /// The voters of the old configuration while a change of voters is under way (joint consensus).
+    /// The list is empty at all other times.
     pub(crate) voters_outgoing: Vec<u64>,
-    /// Voters that become learners when the change is complete.
+    /// The voters that will become learners when the current membership change is complete.
     pub(crate) learners_next: Vec<u64>,
-    /// Raft leaves the joint configuration by itself.
+    /// Whether Raft leaves the joint configuration automatically, without a further proposal.
     pub(crate) auto_leave: bool,
-    /// Identifies this group. A group of one that was forced after a lost
-    /// quorum has another number, drawn at random.
+    /// A random number that identifies this Raft group. If a member is forced to start a new group
+    /// after a lost quorum, the new group gets a different number.
     pub(crate) group: u64,
-    /// Highest id ever assigned.
+    /// The highest member id that the group has ever assigned.
     pub(crate) last_id: u64,
-    /// Addresses and names that members have published.
+    /// The address and name that each member has published, by member id.
     pub(crate) contacts: BTreeMap<u64, Contact>,
 }
 
-/// A change of the group.
+/// A change to the members of the Raft group.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Change {
-    /// Adds a member that receives all entries and has no vote.
+    /// Adds a learner, which is a member that receives all log entries but does not vote.
     AddLearner {
-        /// Id of the new member. Zero: the leader assigns the next one.
+        /// The id of the new member. A request passes zero, and the leader assigns the next unused
+        /// id.
         id: u64,
-        /// Its address and name.
+        /// The new member's address and name.
         contact: Contact,
     },
-    /// Makes a learner a voter, and removes `replaces` in the same step.
+    /// Makes a learner a voter. If `replaces` is set, that voter is removed in the same step.
     Promote {
         /// Id of the learner.
         id: u64,
-        /// Id of the voter that it replaces.
+        /// The id of the voter that is removed when the learner is promoted, if any.
         replaces: Option<u64>,
     },
-    /// Removes a member for good.
+    /// Removes a member from the group permanently.
     Remove {
         /// Id of the member.
         id: u64,
@@ -77,22 +82,24 @@ pub enum Change {
     Contact {
         /// Id of the member.
         id: u64,
-        /// Its new address and name.
+        /// The member's new address and name.
         contact: Contact,
     },
 }
 
-/// A proposed [`Change`]: the content of one log entry.
+/// A proposed membership [`Change`], as it is stored in a log entry.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Proposal {
-    /// See [`wire::Batch`].
+    /// The random number that identifies the process that proposed the change, as in a batch of
+    /// transactions.
     pub(crate) origin: u64,
     pub(crate) seq: u64,
     pub(crate) change: Change,
 }
 
 impl Change {
-    /// Id of the changed member; zero for one that has no id yet.
+    /// Returns the id of the member that the change affects. The id is zero for a new learner that
+    /// has not been assigned an id yet.
     pub(crate) fn member_id(&self) -> u64 {
         match self {
             Self::AddLearner { id, .. }
@@ -107,7 +114,7 @@ impl Change {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Refusal {
     pub(crate) why: String,
-    /// The same change may succeed a little later.
+    /// Whether the same change may succeed if it is retried a little later.
     pub(crate) is_transient: bool,
 }
 
@@ -130,7 +137,7 @@ impl From<Refusal> for StoreError {
 }
 
 impl Members {
-    /// A group of one.
+    /// Creates a group whose only member is the voter `id`.
     pub(crate) fn with_single_voter(id: u64) -> Self {
         Self { voters: vec![id], last_id: id, ..Self::default() }
     }
@@ -159,15 +166,16 @@ impl Members {
         self.ids().binary_search(&id).is_ok()
     }
 
-    /// Whether `id` was a member and has been removed. An id that is higher
-    /// than all assigned ones may belong to a member whose addition is not
-    /// applied here yet.
+    /// Returns whether `id` was a member and has been removed. An id above all assigned ids does
+    /// not count as removed, because it may belong to a new member whose addition this member has
+    /// not applied yet.
     pub(crate) fn has_removed(&self, id: u64) -> bool {
         id <= self.last_id && !self.contains(id)
     }
 
-    /// Returns `change`, with the id of a new member, and the configuration
-    /// change for Raft; or the reason why the change is refused.
+    /// Checks whether `change` is allowed. If so, returns the change together with the matching
+    /// configuration change for Raft. For a new learner, the returned change contains the assigned
+    /// id.
     pub(crate) fn plan_change(&self, change: Change) -> Result<(Change, ConfChangeV2), Refusal> {
         if self.is_joint() {
             return Err(Refusal::transient("another change is under way"));
@@ -219,7 +227,8 @@ impl Members {
                 }
                 (change, vec![(ConfChangeType::RemoveNode, id)])
             }
-            // Raft treats adding a member in its current role as no change.
+            // Raft has no change type for a new address. So the member is added again in its
+            // current role, which leaves Raft's configuration as it is.
             Change::Contact { id, .. } => {
                 require_member(id)?;
                 let add_in_same_role = if is_voter(id) {
@@ -243,8 +252,8 @@ impl Members {
         Ok((change, conf_change))
     }
 
-    /// The members after Raft has changed its configuration to `conf` because
-    /// of `change`; `None` when it only left a joint configuration.
+    /// Returns the members after Raft has switched to the configuration `conf`. `change` is the
+    /// change that caused the switch, or `None` if Raft only left a joint configuration.
     pub(crate) fn after_conf_change(&self, conf: &ConfState, change: Option<&Change>) -> Self {
         let mut members = Self {
             group: self.group,
@@ -269,8 +278,8 @@ impl Members {
         members
     }
 
-    /// Appends the members to a record. The fields from `raft_node` on are written
-    /// only if one of them is set.
+    /// Appends the members to a record. The fields `group`, `last_id` and `contacts` are written
+    /// only if at least one of them differs from the value that the decoder would assume.
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
         for ids in [&self.voters, &self.learners, &self.voters_outgoing, &self.learners_next] {
             put_u32(out, ids.len() as u32);
@@ -329,7 +338,7 @@ impl Members {
     }
 }
 
-/// Flag: group, last id and contacts follow.
+/// A bit in the encoded members. If it is set, the fields `group`, `last_id` and `contacts` follow.
 const EXTRA_FIELDS_FLAG: u8 = 2;
 
 impl Contact {
@@ -349,7 +358,7 @@ impl Contact {
 }
 
 impl Proposal {
-    /// Frames the proposal as the context of a log entry.
+    /// Encodes the proposal for the `context` field of a Raft log entry.
     pub(crate) fn encode(&self) -> Vec<u8> {
         wire::frame(Kind::Change, |out| {
             put_u64(out, self.origin);

@@ -1,21 +1,22 @@
-//! State machine: applies transactions, returns entries and events.
+//! The state machine: applies committed transactions to the store's data.
 //!
-//! It is pure and deterministic: the same transactions in the same order give
-//! the same entries, revisions, events and digest on every member and at every
-//! replay. It reads no clock, no disk and no randomness.
+//! Raft only makes the members agree on the order of the transactions. Each member must then
+//! compute the same data from them. Therefore the state machine is deterministic: the same
+//! transactions in the same order give the same entries, revisions, events and digest, on every
+//! member and in every replay of the log. It uses no clock, no disk and no randomness.
 //!
 //! Invariants:
 //!
 //! - A transaction takes effect as a whole or not at all.
-//! - One that changes something takes the next revision; any other takes none.
-//! - Each change has exactly one event, with the entry before and after it.
+//! - A transaction gets the next revision only if it changes something.
+//! - Each change has exactly one event, which contains the entry before and after the change.
 //!
-//! The entries live in a persistent ordered map, so a snapshot is a clone in
-//! constant time and a list never blocks a write.
+//! The entries are in a persistent ordered map, whose copies share their unchanged parts. So a
+//! snapshot is a clone that takes constant time, and a list never blocks a write.
 //!
-//! The digest is the wrapping sum of a hash per live entry. Each write updates
-//! it at constant cost. It does not depend on the order of writes to different
-//! keys, and verifies a state tree loaded from disk as a whole: a key that
+//! The *digest* is a checksum of all data: the wrapping sum of one hash for each entry. Each write
+//! updates the digest at constant cost, and the order of writes to different keys does not matter.
+//! The digest verifies a whole state tree that was loaded from disk, because even a key that has
 //! silently disappeared changes the sum.
 
 use std::ops::Bound;
@@ -29,30 +30,34 @@ use crate::types::{
     Committed, Compare, Draft, Entry, Event, Key, KeyRange, Revision, StoreError, Txn, Write,
 };
 
-/// Live entries by key.
+/// The entries that currently exist, ordered by key.
 pub(crate) type Entries = OrdMap<Key, Arc<Entry>>;
 
-/// The live entries and the newest revision.
+/// The store's data: all current entries and the newest revision.
 #[derive(Clone, Default, Debug)]
 pub(crate) struct StateMachine {
     entries: Entries,
     revision: Revision,
+    /// The wrapping sum of the hashes of all entries.
     digest: u128,
+    /// The total size of all keys and values.
     bytes: u64,
 }
 
-/// Result of one applied transaction.
+/// The result of applying one transaction.
 #[derive(Debug)]
 pub(crate) struct TxnOutcome {
+    /// The result for the client that sent the transaction.
     pub(crate) committed: Committed,
-    /// In the order of the writes; empty if nothing changed.
+    /// The events for watches, in the order of the writes. Empty if nothing changed.
     pub(crate) events: Vec<Arc<Event>>,
 }
 
-/// The first condition that did not hold.
+/// Describes the first condition of a transaction that was not met.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Conflict {
     pub(crate) key: Key,
+    /// The key's current entry, or `None` if the key does not exist.
     pub(crate) current: Option<Arc<Entry>>,
 }
 
@@ -68,9 +73,10 @@ impl StateMachine {
         Self { entries, revision, digest, bytes }
     }
 
-    /// Applies a transaction of a log entry of `term`.
+    /// Applies a transaction from a log entry that has the Raft term `term`. Fails if the
+    /// transaction requires another term, or if one of its other conditions is not met.
     pub(crate) fn apply_in_term(&mut self, txn: Txn, term: u64) -> Result<TxnOutcome, StoreError> {
-        // The entry's term is the same on every member, so all decide alike.
+        // A log entry has the same term on every member, so all members make the same decision.
         for compare in &txn.compares {
             if let Compare::Term(required) = *compare
                 && required != term
@@ -82,14 +88,15 @@ impl StateMachine {
         self.apply(txn).map_err(|Conflict { key, current }| StoreError::Conflict { key, current })
     }
 
-    /// Applies one transaction: all writes at one new revision, or none.
+    /// Applies one transaction. If all its conditions are met, all its writes take effect at one
+    /// new revision. Otherwise nothing changes.
     pub(crate) fn apply(&mut self, txn: Txn) -> Result<TxnOutcome, Conflict> {
-        // Check all conditions first. Nothing can fail afterwards.
+        // Check all conditions before the first write, because a write is never rolled back.
         for compare in &txn.compares {
             self.check_condition(compare)?;
         }
 
-        // Write at the next revision.
+        // Apply all writes at the next revision. None of them can fail.
         let next_revision = Revision(self.revision.0 + 1);
         let mut outcome = TxnOutcome {
             committed: Committed {
@@ -106,8 +113,8 @@ impl StateMachine {
             }
         }
 
-        // A transaction that changed nothing takes no revision: watchers would
-        // wait for an event that never comes.
+        // Increment the revision only if something has changed. Otherwise watches would wait for an
+        // event that never comes.
         if !outcome.events.is_empty() {
             self.revision = next_revision;
             outcome.committed.revision = next_revision;
@@ -115,8 +122,8 @@ impl StateMachine {
         Ok(outcome)
     }
 
-    /// Checks one condition on a key. The caller has checked the term already,
-    /// which belongs to the log entry.
+    /// Checks one condition on a key. A condition on the term always passes here, because
+    /// `apply_in_term` has already compared it with the term of the log entry.
     fn check_condition(&self, compare: &Compare) -> Result<(), Conflict> {
         let (key, is_met) = match compare {
             Compare::Absent(key) => (key, !self.entries.contains_key(&**key)),
@@ -135,6 +142,7 @@ impl StateMachine {
         Err(Conflict { key: key.clone(), current })
     }
 
+    /// Creates or replaces the entry of `key`, and records the change in `outcome`.
     fn apply_put(&mut self, key: Key, draft: Draft, revision: Revision, outcome: &mut TxnOutcome) {
         // Build the new entry. If the key exists, keep its creation revision. Also reuse the
         // map's copy of the key, so that the key's text is in memory only once.
@@ -158,6 +166,7 @@ impl StateMachine {
         outcome.events.push(Arc::new(Event { revision, entry: Some(entry), previous }));
     }
 
+    /// Removes the entry of `key` if it exists, and records the change in `outcome`.
     fn apply_delete(&mut self, key: &str, revision: Revision, outcome: &mut TxnOutcome) {
         let Some(previous) = self.entries.remove(key) else { return };
         self.subtract_from_totals(&previous);
@@ -167,21 +176,22 @@ impl StateMachine {
         outcome.events.push(Arc::new(Event { revision, entry: None, previous: Some(previous) }));
     }
 
-    /// Adds an entry to the map, the digest and the size.
+    /// Inserts an entry into the map, and adds it to the digest and the total size.
     fn insert_entry(&mut self, entry: &Arc<Entry>) {
         self.digest = self.digest.wrapping_add(entry_digest(entry));
         self.bytes += entry_bytes(entry);
         self.entries.insert(entry.key.clone(), entry.clone());
     }
 
-    /// Takes a replaced or deleted entry out of the digest and the size.
+    /// Subtracts a replaced or deleted entry from the digest and the total size.
     fn subtract_from_totals(&mut self, entry: &Entry) {
         self.digest = self.digest.wrapping_sub(entry_digest(entry));
         self.bytes -= entry_bytes(entry);
     }
 
-    /// Applies a change from etcd: `new_entry` is the entry after it, `None` if it
-    /// was deleted.
+    /// Applies a change that does not come from a transaction, such as a change that etcd has
+    /// reported. `new_entry` is `None` for a deletion. Returns the event for watches, or `None` if
+    /// the key to delete did not exist.
     pub(crate) fn apply_external_change(
         &mut self,
         key: &str,
@@ -216,7 +226,7 @@ impl StateMachine {
         Some(Arc::new(Event { revision, entry, previous }))
     }
 
-    /// Advances to a revision without changes.
+    /// Raises the newest revision to `revision` without changing any entry.
     pub(crate) fn advance_to(&mut self, revision: Revision) {
         self.revision = self.revision.max(revision);
     }
@@ -229,18 +239,19 @@ impl StateMachine {
         self.revision
     }
 
-    /// The digest of all live entries.
+    /// Returns the digest, which is a checksum of all entries.
     pub(crate) fn digest(&self) -> u128 {
         self.digest
     }
 
-    /// Bytes of all live keys and values.
+    /// Returns the total size of all keys and values.
     pub(crate) fn bytes(&self) -> u64 {
         self.bytes
     }
 }
 
-/// Undoes `event` on `entries`, which must be the state right after it.
+/// Reverts the change that `event` describes. `entries` must be the state directly after that
+/// change.
 pub(crate) fn undo_event(entries: &mut Entries, event: &Event) {
     match &event.previous {
         Some(previous) => entries.insert(previous.key.clone(), previous.clone()),
@@ -248,7 +259,7 @@ pub(crate) fn undo_event(entries: &mut Entries, event: &Event) {
     };
 }
 
-/// The entries of `range`, in key order.
+/// Returns the entries whose keys are in `range`, in key order.
 pub(crate) fn entries_in_range<'a>(
     entries: &'a Entries,
     range: &KeyRange,
@@ -263,8 +274,8 @@ pub(crate) fn entries_in_range<'a>(
     entries.range::<_, str>((start, end)).map(|(_, entry)| entry)
 }
 
-/// Inserts the revision into a draft's bytes, at the position that the draft
-/// names.
+/// Returns the draft's bytes with the decimal `revision` inserted at `draft.revision_at`. If the
+/// draft has no such offset, the bytes are returned unchanged.
 pub(crate) fn insert_revision(draft: Draft, revision: Revision) -> Bytes {
     // Move the bytes instead of cloning them, because `Bytes` with only one owner needs no
     // reference count.
@@ -279,8 +290,8 @@ pub(crate) fn insert_revision(draft: Draft, revision: Revision) -> Bytes {
     value.freeze()
 }
 
-/// Hash of one entry for the digest: the first half of a SHA-256 over all
-/// fields.
+/// Returns the hash that one entry adds to the digest. It is the first half of a SHA-256 hash over
+/// all fields of the entry.
 pub(crate) fn entry_digest(entry: &Entry) -> u128 {
     let mut context = Context::new(&SHA256);
     context.update(&(entry.key.len() as u64).to_le_bytes());
@@ -296,6 +307,7 @@ pub(crate) fn entry_digest(entry: &Entry) -> u128 {
     u128::from_le_bytes(first_half)
 }
 
+/// Returns the size of an entry's key and value.
 fn entry_bytes(entry: &Entry) -> u64 {
     (entry.key.len() + entry.value.len()) as u64
 }
@@ -308,17 +320,18 @@ pub(crate) mod tests {
 
     use super::*;
 
-    /// Reference model: the same rules on plain maps, written as simply as
-    /// possible.
+    /// A reference model of the state machine. It implements the same rules on a plain map, as
+    /// simply as possible.
     #[derive(Default)]
     struct ReferenceModel {
+        /// Maps each key to its value, its creation revision and the revision of its last write.
         live: BTreeMap<String, (String, u64, u64)>,
         revision: u64,
     }
 
     impl ReferenceModel {
-        /// Returns the revision after the transaction, or the key whose
-        /// condition failed.
+        /// Applies a transaction to the model. Returns the revision after the transaction, or the
+        /// key whose condition failed.
         fn apply(&mut self, txn: &Txn) -> Result<u64, String> {
             for compare in &txn.compares {
                 let (key, is_met) = match compare {
@@ -387,7 +400,7 @@ pub(crate) mod tests {
             prop::collection::vec(arbitrary_write(), 0..4),
         )
             .prop_map(|(compares, mut writes)| {
-                // Writes are on distinct keys.
+                // A valid transaction writes each key at most once.
                 let mut seen = std::collections::HashSet::new();
                 writes.retain(|(Write::Put(key, _) | Write::Delete(key))| seen.insert(key.clone()));
                 Txn { compares, writes }
@@ -432,8 +445,8 @@ pub(crate) mod tests {
             prop_assert_eq!(&observed, &model.live);
             prop_assert_eq!(machine.revision().0, model.revision);
 
-            // The updated digest and size equal those computed from the
-            // entries.
+            // The digest and size that each write has updated must equal the values that are
+            // computed from all entries.
             let restored = StateMachine::restore(machine.entries().clone(), machine.revision());
             prop_assert_eq!((restored.digest(), restored.bytes()), (machine.digest(), machine.bytes()));
 

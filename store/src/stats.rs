@@ -8,15 +8,16 @@ use parking_lot::Mutex;
 use crate::members::Contact;
 use crate::types::Revision;
 
-/// Upper bounds of the sync latency buckets, in microseconds. The last bucket
-/// is unbounded.
+/// The upper bounds of the histogram buckets for the duration of disk syncs, in microseconds. The
+/// histogram has one more bucket, which has no upper bound.
 pub const SYNC_BUCKETS_MICROS: [u64; 10] =
     [100, 250, 500, 1_000, 2_500, 5_000, 10_000, 25_000, 100_000, 1_000_000];
 
-/// Duration from which a sync is slow: half of the default election time-out.
+/// A disk sync that takes at least this long counts as slow. The value is half of the default
+/// election timeout.
 const SLOW_SYNC_THRESHOLD: Duration = Duration::from_millis(500);
 
-/// Least time between two warnings of slow syncs.
+/// The minimum time between two warnings about slow disk syncs.
 const MIN_WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Statistics of the store at one moment.
@@ -26,74 +27,75 @@ pub struct Stats {
     pub member: u64,
     /// The Raft term.
     pub term: u64,
-    /// The member that leads; zero if none is known.
+    /// The id of the leader, or zero if no leader is known.
     pub leader: u64,
-    /// Voters and learners.
+    /// The number of members, including both voters and learners.
     pub members: u64,
-    /// Log entries by which the slowest other member is behind, as a leader
-    /// sees it.
+    /// The number of log entries by which the slowest follower is behind the leader. Only the
+    /// leader knows this number.
     pub lag: u64,
     /// Index of the newest log entry.
     pub last_index: u64,
     /// Index of the newest applied log entry.
     pub applied_index: u64,
-    /// Index up to which a durable snapshot replaces the log.
+    /// The index of the last log entry that is included in a snapshot on disk.
     pub snapshot_index: u64,
-    /// Applied index of the state loaded at the start; later entries were
-    /// replayed from the log.
+    /// The index of the last log entry that was included in the state loaded at startup. Later
+    /// entries were replayed from the log.
     pub loaded_index: u64,
     /// The newest revision.
     pub revision: Revision,
     /// The oldest revision from which a watch may resume.
     pub compacted: Revision,
-    /// A digest over all live entries: equal on members with equal
-    /// `applied_index`.
+    /// A hash of all live entries. Members with the same `applied_index` have the same hash.
     pub digest: u128,
-    /// Live keys.
+    /// The number of keys that currently exist.
     pub keys: u64,
-    /// Bytes of live keys and values.
+    /// The total size of all current keys and values, in bytes.
     pub key_value_bytes: u64,
-    /// Events in the history window.
+    /// The number of events that are kept so that watches can resume.
     pub history_events: u64,
-    /// Bytes that the history window keeps in memory.
+    /// The memory that the watch history takes, in bytes.
     pub history_bytes: u64,
     /// Bytes of the log on disk.
     pub log_bytes: u64,
     /// Bytes of the state tree and of snapshots on disk, as last measured.
     pub state_bytes: u64,
-    /// Durable writes to the log.
+    /// The number of writes to the log that were synced to disk.
     pub syncs: u64,
-    /// Total time of these writes.
+    /// The total time that the synced writes to the log have taken.
     pub sync_time: Duration,
-    /// Number of writes by duration, in buckets of [`SYNC_BUCKETS_MICROS`]; an
-    /// additional last bucket holds the rest. Not cumulative.
+    /// The number of synced log writes in each duration bucket of [`SYNC_BUCKETS_MICROS`]. An
+    /// additional last bucket counts all slower writes. The counts are not cumulative.
     pub sync_histogram: [u64; SYNC_BUCKETS_MICROS.len() + 1],
-    /// Transactions committed or refused by a compare.
+    /// The number of transactions that were committed, or rejected because a condition was not met.
     pub transactions: u64,
 }
 
-/// Status of a member, as another one knows it.
+/// The status of one member, as far as the reporting member knows it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MemberStatus {
-    /// Its id.
+    /// The member's id.
     pub id: u64,
-    /// Its address and name.
+    /// The member's address and name.
     pub contact: Contact,
-    /// Whether it has a vote.
+    /// Whether the member is a voter, and not a learner.
     pub voter: bool,
-    /// Whether it leads.
+    /// Whether the member is the leader.
     pub leader: bool,
-    /// Newest log entry that it is known to hold. Only the leader knows.
+    /// The index of the newest log entry that the member is known to have. It is `None` unless the
+    /// leader reports the status.
     pub matched_index: Option<u64>,
-    /// Whether it was active recently. Only the leader knows.
+    /// Whether the member has responded recently. It is `None` unless the leader reports the
+    /// status.
     pub active: Option<bool>,
 }
 
-/// Another member, as the leader sees it.
+/// The leader's information about one of the other members.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Follower {
     pub(crate) id: u64,
-    /// Newest log entry that it is known to hold.
+    /// The index of the newest log entry that the follower is known to have.
     pub(crate) matched: u64,
     pub(crate) is_alive: bool,
 }
@@ -102,11 +104,11 @@ pub(crate) struct Follower {
 #[derive(Debug, Clone, Copy)]
 #[non_exhaustive]
 pub struct SlowSync {
-    /// Its duration.
+    /// The time that the slow write took.
     pub took: Duration,
-    /// Its end.
+    /// The moment at which the slow write finished.
     pub ended: Instant,
-    /// Time of the last warning in the log.
+    /// The moment at which the last warning about a slow disk was logged.
     last_warning_at: Instant,
 }
 
@@ -121,7 +123,7 @@ pub(crate) struct Counters {
     pub(crate) log_bytes: AtomicU64,
     pub(crate) state_bytes: AtomicU64,
     pub(crate) transactions: AtomicU64,
-    /// The current election time-out; zero on etcd.
+    /// The current election timeout in ticks. It is zero if the store runs on etcd.
     pub(crate) election_ticks: AtomicU64,
     syncs: AtomicU64,
     sync_micros: AtomicU64,
@@ -130,7 +132,7 @@ pub(crate) struct Counters {
 }
 
 impl Counters {
-    /// Counts one durable write.
+    /// Records the duration of one synced write to the log, and logs a warning if the disk is slow.
     pub(crate) fn record_sync(&self, took: Duration) {
         let micros = took.as_micros() as u64;
         self.syncs.fetch_add(1, Ordering::Relaxed);

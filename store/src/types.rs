@@ -1,12 +1,17 @@
-//! Data types of the store: keys, revisions, entries, transactions, events.
+//! The data types of the store: keys, revisions, entries, transactions, events and errors.
+//!
+//! Several clients may change the same key at the same time, and none of them may overwrite a
+//! change that it has not seen. So a client sends a transaction ([`Txn`]) with conditions, such as
+//! "this key was last written at revision 7". If the conditions are met, the writes get the next
+//! [`Revision`], and watches receive an [`Event`] for each changed key.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
 
-/// Revision of the store: a single counter. Every committed transaction that
-/// writes takes the next revision, so revisions have no gaps and never repeat.
-/// Kubernetes calls it `resourceVersion`.
+/// The store's counter of writes, which Kubernetes calls `resourceVersion`. Every committed
+/// transaction that changes something gets the next revision, so revisions have no gaps and never
+/// repeat.
 #[derive(
     Debug,
     Clone,
@@ -36,22 +41,22 @@ pub type Key = Arc<str>;
 pub struct KeyRange {
     /// First key of the range.
     pub start: Key,
-    /// First key after the range; `None` reaches to the last key.
+    /// The first key after the range. `None` means that the range has no upper limit.
     pub end: Option<Key>,
 }
 
 impl KeyRange {
-    /// Every key.
+    /// Returns the range that contains every key.
     pub fn all() -> Self {
         Self { start: Key::from(""), end: None }
     }
 
-    /// Exactly one key.
+    /// Returns the range that contains only `key`.
     pub fn one(key: &str) -> Self {
         Self { start: Key::from(key), end: Some(Key::from(format!("{key}\0"))) }
     }
 
-    /// Every key that begins with `prefix`.
+    /// Returns the range of all keys that begin with `prefix`.
     pub fn prefix(prefix: &str) -> Self {
         Self { start: Key::from(prefix), end: first_key_after_prefix(prefix) }
     }
@@ -88,29 +93,29 @@ fn next_char(character: char) -> Option<char> {
     char::from_u32(code_point)
 }
 
-/// A value to be written.
+/// A value that a transaction wants to write. It does not have a revision yet.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Draft {
     /// The bytes to store.
     pub bytes: Bytes,
-    /// Offset in `bytes` at which the decimal revision of the write is inserted
-    /// when it is applied. A Kubernetes object contains its own
-    /// `resourceVersion`, which is unknown before the commit. With this offset
-    /// the object is encoded once and shared by all later readers.
+    /// The offset in `bytes` at which the store inserts the write's revision as decimal digits. A
+    /// Kubernetes object contains its own `resourceVersion`, which is unknown before the commit.
+    /// With this offset, the object is encoded only once, and all later readers share the result.
     pub revision_at: Option<u32>,
-    /// Encrypts the value on disk and between members. Memory and readers see
-    /// plaintext.
+    /// Whether the value is encrypted on disk and in messages between members. In memory and for
+    /// readers, the value is always plaintext.
     pub encrypted: bool,
 }
 
-/// A live key with its value. Immutable and shared.
+/// A key that exists in the store, with its value. Entries are immutable, so readers share them.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Entry {
     /// The key.
     pub key: Key,
     /// The value, with its revision inserted.
     pub value: Bytes,
-    /// The revision that created the key (since its last deletion).
+    /// The revision at which the key was created. If the key was deleted and created again, this is
+    /// the latest creation.
     pub created: Revision,
     /// The revision of the last write.
     pub modified: Revision,
@@ -123,12 +128,12 @@ pub struct Entry {
 pub enum Compare {
     /// The key must not exist.
     Absent(Key),
-    /// The key must exist and have been written last at this revision.
+    /// The key must exist, and its last write must have this revision.
     Unchanged(Key, Revision),
     /// The key must exist.
     Present(Key),
-    /// The log entry of the transaction must have this Raft term: decisions of
-    /// a leader must not take effect once another one leads.
+    /// The transaction's log entry must have this Raft term. This keeps the decisions of an old
+    /// leader from taking effect after a new leader has been elected.
     Term(u64),
 }
 
@@ -137,17 +142,17 @@ pub enum Compare {
 pub enum Write {
     /// Creates or replaces a key.
     Put(Key, Draft),
-    /// Deletes a key; no effect if it does not exist.
+    /// Deletes a key. Has no effect if the key does not exist.
     Delete(Key),
 }
 
-/// A transaction: if all conditions hold, all writes take effect at one
-/// revision; otherwise none does.
+/// A transaction. If all its conditions are met, all its writes take effect at one revision.
+/// Otherwise no write takes effect.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Txn {
     /// Conditions, checked in order when the transaction is applied.
     pub compares: Vec<Compare>,
-    /// Writes, on distinct keys.
+    /// The writes. Each key may be written only once.
     pub writes: Vec<Write>,
 }
 
@@ -168,36 +173,36 @@ impl Txn {
 /// Result of a committed transaction.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Committed {
-    /// The revision of the transaction. A transaction that changed nothing
-    /// takes no revision and answers with the newest one.
+    /// The revision of the transaction. A transaction that changed nothing gets no new revision,
+    /// and reports the store's newest revision here.
     pub revision: Revision,
-    /// Entries written by its puts, in their order.
+    /// The entries that the transaction created or replaced, in the order of its writes.
     pub entries: Vec<Arc<Entry>>,
-    /// Entries removed by its deletes, in their order.
+    /// The entries that the transaction deleted, in the order of its writes.
     pub deleted: Vec<Arc<Entry>>,
 }
 
-/// Leadership of the group, as this member knows it.
+/// The current Raft term and leader, as far as this member knows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Leadership {
     /// The Raft term.
     pub term: u64,
     /// The member that leads in this term, if known.
     pub leader: Option<u64>,
-    /// Whether this member is the leader and has committed in its own term,
-    /// so that it may act for the cluster.
+    /// Whether this member is the leader and has already committed a log entry in its term. Only
+    /// then may the member act for the cluster.
     pub is_leader: bool,
 }
 
-/// A change of one key, as reported to watches. `entry` is `None` for a
-/// deletion, `previous` for a creation; never both.
+/// A change of one key, as reported to watches. `entry` is `None` for a deletion, and `previous` is
+/// `None` for a creation. At least one of the two is always set.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Event {
     /// The revision of the change.
     pub revision: Revision,
-    /// The key after the change.
+    /// The key's entry after the change, or `None` if the key was deleted.
     pub entry: Option<Arc<Entry>>,
-    /// The key before the change.
+    /// The key's entry before the change, or `None` if the key was created.
     pub previous: Option<Arc<Entry>>,
 }
 
@@ -214,36 +219,35 @@ impl Event {
 /// Errors of the store.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum StoreError {
-    /// A condition did not hold: another client wrote first. Read again and
-    /// reapply the change.
+    /// A condition was not met, because another client wrote first. The caller should read the key
+    /// again and repeat its change.
     #[error("{key} is not in the state that the write expected")]
     Conflict {
-        /// Key of the condition.
+        /// The key whose condition was not met.
         key: Key,
-        /// Current entry of the key.
+        /// The key's current entry, or `None` if the key does not exist.
         current: Option<Arc<Entry>>,
     },
-    /// The transaction requires a term that is over: its author no longer
-    /// leads.
+    /// The transaction requires a Raft term that has ended, so its sender is no longer the leader.
     #[error("the leader of term {term} has been replaced")]
     Deposed {
-        /// The required term.
+        /// The Raft term that the transaction required.
         term: u64,
     },
-    /// The group cannot be changed in this way.
+    /// The requested change of the Raft group's members is not allowed.
     #[error("the members cannot be changed: {0}")]
     Membership(String),
-    /// The group cannot be changed now: another change or a transfer of the
-    /// leadership is under way. The same change may succeed a little later.
+    /// The members cannot be changed now, because another change or a transfer of the leadership is
+    /// in progress. The same change may succeed a little later.
     #[error("the members cannot be changed now: {0}; try again")]
     MembershipBusy(String),
     /// This member has been removed from its group. The process must stop.
     #[error("this member was removed from the group")]
     Removed,
-    /// The revision is older than the history window. List again.
+    /// The revision is older than the history window. The client must list the keys again.
     #[error("revision {wanted} has been compacted, the oldest one kept is {oldest}")]
     Compacted {
-        /// The revision asked for.
+        /// The requested revision.
         wanted: Revision,
         /// The oldest revision from which a watch may resume.
         oldest: Revision,
@@ -251,26 +255,27 @@ pub enum StoreError {
     /// The revision does not exist yet. Try again later.
     #[error("revision {wanted} has not been reached, the newest one is {newest}")]
     Future {
-        /// The revision asked for.
+        /// The requested revision.
         wanted: Revision,
         /// The newest revision.
         newest: Revision,
     },
-    /// No leader answered in time. A write may still take effect later.
+    /// No leader responded in time. If the request was a write, it may still take effect later.
     #[error("the store has no quorum: {0}")]
     Unavailable(String),
-    /// The transaction can never succeed (too large, duplicate key…).
+    /// The transaction can never succeed, for example because it is too large or writes a key
+    /// twice.
     #[error("the transaction is not valid: {0}")]
     Invalid(String),
     /// The disk failed. The process must stop; it can restart once the disk
     /// works.
     #[error("the store's disk failed: {0}")]
     Disk(String),
-    /// The disk does not hold what was written. The process must stop, and
-    /// needs a state from elsewhere: from the group or a backup.
+    /// The disk does not contain what was written to it. The process must stop, and must get its
+    /// data from the other members or from a backup.
     #[error("{0}; what was acknowledged may be lost, so this member does not go on with it")]
     Damaged(String),
-    /// Another process, or another handle of this one, uses the directory.
+    /// Another process, or another open store in this process, uses the store's directory.
     #[error("{0} is in use by another process")]
     Locked(String),
     /// The store is shutting down.
@@ -281,7 +286,7 @@ pub enum StoreError {
 impl StoreError {
     /// Whether the same call may succeed later without being changed.
     pub fn is_retryable(&self) -> bool {
-        // No `_` arm: each new variant gets a decision.
+        // There is no `_` arm, so that the compiler demands a decision for each new variant.
         match self {
             Self::Future { .. } | Self::Unavailable(_) | Self::Locked(_) => true,
             Self::MembershipBusy(_) => true,

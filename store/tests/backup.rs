@@ -1,4 +1,4 @@
-//! Backups of a running store, and their restoration.
+//! Tests that back up a running store, and restore a store from the backup.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -32,7 +32,8 @@ fn all_entries(store: &Store) -> Vec<Arc<Entry>> {
     store.snapshot().range(&KeyRange::all()).cloned().collect()
 }
 
-/// Backs `store` up during writes. Returns the file and the expected state.
+/// Backs up `store` while other writes continue. Returns the path of the backup file, and the
+/// revision and the entries that the backup must contain.
 async fn back_up_during_writes(store: &Store, dir: &Path) -> (PathBuf, Revision, Vec<Arc<Entry>>) {
     let backup = store.backup().await.unwrap();
     let contents = backup.contents();
@@ -42,7 +43,8 @@ async fn back_up_during_writes(store: &Store, dir: &Path) -> (PathBuf, Revision,
     for (n, piece) in backup.enumerate() {
         file.extend_from_slice(&piece.unwrap());
         if n % 2 == 0 {
-            // The backup keeps the state of its start.
+            // These later writes must not appear in the backup, which contains the state at its
+            // start.
             store.commit(put_txn(&format!("later/{n}"), "later".into(), false)).await.unwrap();
             store.commit(Txn::default().write(Write::Delete(Key::from("plain/0")))).await.unwrap();
         }
@@ -70,8 +72,8 @@ async fn a_restored_store_continues_after_the_backup() {
     let store = Store::open(store_config(new.path())).await.unwrap();
     assert_eq!(all_entries(&store), expected);
     assert_eq!(store.revision(), Revision(revision.0 + REVISION_GAP));
-    // A client of the old group is told to list again, instead of waiting
-    // forever.
+    // A client that watches from a revision of the old group must be told to list again. Otherwise
+    // the client would wait forever.
     for known in [revision, newest] {
         let error = store.watch(KeyRange::all(), known).unwrap_err();
         assert!(matches!(error, StoreError::Compacted { .. }), "{error}");
@@ -140,7 +142,8 @@ async fn secrets_stay_encrypted_and_foreign_damaged_and_newer_files_are_refused(
         assert!(matches!(try_restore(foreign), BackupError::NotABackup));
     }
 
-    // Only the restoration needs the key.
+    // A backup can be inspected without the encryption key, but it cannot be restored without that
+    // key.
     std::fs::write(&path, &whole).unwrap();
     inspect(&path).unwrap();
     let other = StoreConfig { encryption_key: [6; 32], ..store_config(new.path()) };
@@ -183,7 +186,8 @@ async fn no_restore_repeats_a_revision() {
     let dir = tempfile::tempdir().unwrap();
     let mut store = Store::open(store_config(dir.path())).await.unwrap();
     let mut backup = PathBuf::new();
-    // Each backup twice, on another machine. At last the clock is behind what was used.
+    // Restore each backup twice, each time in a new directory that stands for another machine. In
+    // the last round, the revisions that were already used are ahead of the clock.
     for (round, used) in [0, 0, 0, 0, 1 << 52].map(Revision).into_iter().enumerate() {
         if round % 2 == 0 {
             (backup, ..) = back_up_during_writes(&store, dir.path()).await;

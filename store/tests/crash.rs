@@ -1,10 +1,13 @@
-//! `kill -9` during writes: no acknowledged write is lost.
+//! Tests that no acknowledged write is lost if the process is killed with `kill -9` while it
+//! writes.
 //!
-//! The test runs itself again as a child process that writes and prints every
-//! acknowledgement. The parent kills it at an arbitrary moment, opens the store
-//! and compares. Several rounds use the same directory, so that recovered state
-//! crashes again. The thresholds are so small that many kills happen during
-//! saves, snapshots and truncations.
+//! The test starts its own binary again as a child process. The child writes to a store, and prints
+//! every acknowledgement. The parent kills the child at an arbitrary moment, opens the store, and
+//! compares the store with the acknowledgements.
+//!
+//! Several rounds use the same directory, so that a recovered store crashes again. The store's size
+//! thresholds are so small that many kills happen while the store saves its state, writes a
+//! snapshot or truncates its log.
 
 #![allow(clippy::unwrap_used)]
 
@@ -28,7 +31,8 @@ fn store_config(dir: &Path, round: u64) -> StoreConfig {
     StoreConfig { snapshot_log_bytes, ..StoreConfig::new(dir, [3; 32]) }
 }
 
-/// Not a test: the code of the child process.
+/// The child process of the crash test, which writes to the store and prints each acknowledgement.
+/// This function is not a real test.
 #[test]
 #[ignore = "runs as the child of the crash test"]
 fn child() {
@@ -44,7 +48,8 @@ fn child() {
             let store = store.clone();
             tasks.spawn(async move {
                 for n in (writer..WRITES).step_by(WRITERS as usize) {
-                    // Some keys are new, some are written in every round.
+                    // Half of the keys are new in each round. The other half are overwritten in
+                    // every round.
                     let name =
                         if n % 2 == 0 { format!("{round}/{n}") } else { format!("shared/{n}") };
                     let value = format!("{round}:{n}:{}", "x".repeat((n * 37 % 900) as usize));
@@ -66,7 +71,8 @@ fn child() {
         tasks.join_all().await;
     });
     println!("DONE");
-    // Wait for the kill, so that no round ends with a clean close.
+    // Wait until the parent kills this process, so that no round ends with a clean close of the
+    // store.
     std::thread::sleep(Duration::from_secs(60));
 }
 
@@ -74,7 +80,7 @@ fn child() {
 fn nothing_acknowledged_is_lost() {
     let dir = tempfile::tempdir().unwrap();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    // Acknowledged writes: revision and start of the value by key.
+    // For each key, the last acknowledged write: its revision, and the beginning of its value.
     let mut acknowledged: BTreeMap<String, (u64, String)> = BTreeMap::new();
     let mut total = 0;
     for round in 0..ROUNDS {
@@ -86,12 +92,13 @@ fn nothing_acknowledged_is_lost() {
             .stderr(Stdio::null())
             .spawn()
             .unwrap();
-        // At a different moment in each round.
+        // Kill the child after a different number of writes in each round.
         let kill_after = 1 + (round * 389 + u64::from(std::process::id())) % WRITES;
         let mut count = 0;
         for line in BufReader::new(child.stdout.take().unwrap()).lines() {
             let line = line.unwrap();
-            // The first one shares its line with the test's name.
+            // Search the whole line, because the test runner prints the test's name on the same
+            // line as the first acknowledgement.
             if let Some((_, acknowledgement)) = line.split_once("ACK ") {
                 let fields: Vec<_> = acknowledgement.split(' ').collect();
                 let [revision, name, value] = fields[..] else { continue };
@@ -99,7 +106,8 @@ fn nothing_acknowledged_is_lost() {
                 count += 1;
             }
             if count == kill_after || line == "DONE" {
-                // The loop continues with the output from before the kill.
+                // After the kill, the loop still reads the lines that the child has already
+                // printed.
                 child.kill().unwrap();
             }
         }
@@ -108,8 +116,8 @@ fn nothing_acknowledged_is_lost() {
         total += count;
 
         runtime.block_on(async {
-            // In odd rounds only a copy is opened, so that the next child
-            // starts from the files of a crash.
+            // Opening a store repairs its files. In odd rounds, open only a copy, so that the next
+            // child starts from the files exactly as the crash left them.
             let copy = tempfile::tempdir().unwrap();
             let dir = if round % 2 == 1 { copy_dir(dir.path(), copy.path()) } else { dir.path() };
             let store = Store::open(store_config(dir, round)).await.unwrap();
@@ -129,8 +137,8 @@ fn nothing_acknowledged_is_lost() {
             store.close().await.unwrap();
         });
         if round % 3 == 2 {
-            // The tree is only a copy. (It may not exist, if the child found it
-            // damaged and died before its first save.)
+            // Delete the state tree, which is only a copy that the store can rebuild. The tree may
+            // not exist, if the child found it damaged and was killed before its first save.
             let _ = skiff_files::remove_tree(&dir.path().join("state"));
         }
     }
@@ -151,7 +159,8 @@ fn copy_dir<'a>(from: &Path, to: &'a Path) -> &'a Path {
     to
 }
 
-/// Checks that the remaining history leads exactly to the current state.
+/// Checks that the events that the store still keeps have no gap, and lead exactly to the store's
+/// current state.
 async fn check_history(store: &Store) {
     let floor = store.stats().compacted;
     let mut watch = store.watch(KeyRange::all(), floor).unwrap();

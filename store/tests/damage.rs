@@ -1,4 +1,5 @@
-//! Damaged, foreign, locked and full data directories.
+//! Tests of a store whose data directory is damaged, locked or full, or was written with another
+//! format or key.
 
 #![allow(clippy::unwrap_used)]
 
@@ -53,7 +54,8 @@ fn list_files_recursively(dir: &Path) -> Vec<PathBuf> {
 
 fn disk_usage_bytes(dir: &Path) -> u64 {
     use std::os::unix::fs::MetadataExt;
-    // A file may be gone by the time it is looked at.
+    // The store may delete a file after the file was listed, so skip files whose metadata cannot be
+    // read.
     list_files_recursively(dir)
         .iter()
         .filter_map(|file| Some(file.metadata().ok()?.blocks() * 512))
@@ -82,7 +84,8 @@ fn flip_bit_in_file(file: &Path, offset: usize) {
     std::fs::write(file, content).unwrap();
 }
 
-/// Creates a store that was closed cleanly, and returns its state.
+/// Creates a store, writes to it, and closes it cleanly. Returns the store's directory, and its
+/// last revision and entries.
 async fn create_closed_store(writes: u32) -> (tempfile::TempDir, (Revision, Vec<Arc<Entry>>)) {
     let dir = tempfile::tempdir().unwrap();
     let store = Store::open(store_config(dir.path())).await.unwrap();
@@ -97,7 +100,8 @@ async fn a_damaged_state_tree_is_rebuilt() {
     let (dir, expected) = create_closed_store(600).await;
     let tree = dir.path().join("state").join("db");
     let len = std::fs::metadata(&tree).unwrap().len() as usize;
-    // Different positions in the file, each in a separate copy.
+    // Damage the file at 24 different positions. Each position gets a separate copy of the
+    // directory.
     for n in 0..24 {
         let copy = tempfile::tempdir().unwrap();
         copy_dir(dir.path(), copy.path());
@@ -122,12 +126,13 @@ async fn a_damaged_state_tree_is_rebuilt() {
     }
 }
 
-/// Not a test: the code of the child process below.
+/// The child process of the next test, which opens the store and aborts on any panic. This function
+/// is not a real test.
 #[test]
 #[ignore = "runs as the child of another test"]
 fn open_without_unwinding() {
     let Ok(dir) = std::env::var(CHILD_DIR_VARIABLE) else { return };
-    // Aborts on a panic, like a release build.
+    // Abort the process on a panic, as a release build does.
     std::panic::set_hook(Box::new(|_| std::process::abort()));
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(async {
@@ -184,8 +189,8 @@ async fn a_damaged_log_refuses_to_start() {
     for n in 1..16 {
         let copy = tempfile::tempdir().unwrap();
         copy_dir(dir.path(), copy.path());
-        // After a clean close every byte of the log matters, except in dropped
-        // entries.
+        // After a clean close, damage to any byte of the log must be detected, unless the byte
+        // belongs to an entry that was already dropped.
         flip_bit_in_file(
             &newest_file_with_suffix(&copy.path().join("log"), ".raftlog"),
             len * n / 16,
@@ -204,7 +209,8 @@ async fn a_damaged_log_refuses_to_start() {
 
 #[tokio::test]
 async fn a_log_that_lost_its_end_refuses_to_start() {
-    // Truncated after a clean close: the number of batches is known.
+    // Cut off the end of the log after a clean close. The store notices the loss, because a clean
+    // close records the number of batches.
     let (dir, _) = create_closed_store(300).await;
     let log = newest_file_with_suffix(&dir.path().join("log"), ".raftlog");
     let len = std::fs::metadata(&log).unwrap().len();
@@ -215,8 +221,8 @@ async fn a_log_that_lost_its_end_refuses_to_start() {
 
 #[tokio::test]
 async fn damage_inside_the_log_is_not_taken_for_a_torn_write() {
-    // As after a crash: no record of a clean close, and batches after the
-    // damage.
+    // Imitate a crash by deleting the record of the clean close. The damaged batch is followed by
+    // intact batches, so the damage cannot be an interrupted last write.
     let dir = tempfile::tempdir().unwrap();
     let config = StoreConfig::new(dir.path(), [5; 32]);
     let store = Store::open(config.clone()).await.unwrap();
@@ -233,7 +239,7 @@ async fn damage_inside_the_log_is_not_taken_for_a_torn_write() {
             &newest_file_with_suffix(&copy.path().join("log"), ".raftlog"),
             len * n / 16,
         );
-        // Another start after a refusal must fail in the same way.
+        // After the store has refused to start, every further start must fail in the same way.
         for start in 1..=3 {
             let error = Store::open(StoreConfig::new(copy.path(), [5; 32])).await.unwrap_err();
             let message = error.to_string();
@@ -250,7 +256,7 @@ async fn a_torn_last_batch_is_cut_off() {
     write_sample_data(&store, 50).await;
     store.close().await.unwrap();
     std::fs::remove_file(dir.path().join("log").join("CLOSED")).unwrap();
-    // The tree must not hold the entry that the log loses.
+    // Delete the state tree, because it contains the entry that the log is about to lose.
     skiff_files::remove_tree(&dir.path().join("state")).unwrap();
     let log = newest_file_with_suffix(&dir.path().join("log"), ".raftlog");
     let len = std::fs::metadata(&log).unwrap().len();
@@ -267,8 +273,8 @@ async fn a_damaged_snapshot_is_refused_when_it_is_needed() {
     let (dir, expected) = create_closed_store(600).await;
     let snapshot = newest_file_with_suffix(&dir.path().join("snapshot"), ".snapshot");
     flip_bit_in_file(&snapshot, 200);
-    // The tree is undamaged, so the snapshot is not needed. (No other one is
-    // written.)
+    // The state tree is intact, so the store starts without the damaged snapshot. The default
+    // configuration is used here, so that the store writes no new snapshot.
     let store = Store::open(StoreConfig::new(dir.path(), [5; 32])).await.unwrap();
     assert_eq!(revision_and_entries(&store), expected);
     store.close().await.unwrap();
@@ -285,7 +291,8 @@ async fn the_store_continues_without_space_for_a_snapshot() {
     std::fs::write(snapshots.join("left.tmp"), "by a process that ended").unwrap();
     let store = Store::open(store_config(dir.path())).await.unwrap();
     assert!(!snapshots.join("left.tmp").exists());
-    // Every write to this directory fails for lack of space.
+    // Link the temporary snapshot files to `/dev/full`, so that every write of a snapshot fails for
+    // lack of space.
     for index in 1..=900 {
         let unfinished = snapshots.join(format!("{index:016x}-{:016x}.tmp", 2));
         std::os::unix::fs::symlink("/dev/full", unfinished).unwrap();
@@ -295,7 +302,8 @@ async fn the_store_continues_without_space_for_a_snapshot() {
     assert!(store.stats().log_bytes > 0);
     let left = std::fs::read_dir(&snapshots).unwrap().count();
     assert!(left < 900, "what a failed attempt wrote is removed");
-    // Space is available again. An attempt that is still running removes its own file.
+    // Remove the links, so that space is available again. An attempt to write a snapshot that is
+    // still running removes its own file.
     std::fs::read_dir(&snapshots)
         .unwrap()
         .for_each(|file| skiff_files::remove_tree(&file.unwrap().path()).unwrap());
@@ -319,7 +327,8 @@ async fn secrets_never_touch_the_disk_in_clear() {
     }
     wait_for_snapshot(&store, 1).await;
     let check = || {
-        // The next snapshot may replace a file meanwhile.
+        // The store may replace a file with a new snapshot during the search, so skip files that no
+        // longer exist.
         let count_files_containing = |text: &[u8]| {
             list_files_recursively(dir.path())
                 .iter()
@@ -444,7 +453,8 @@ async fn a_directory_is_used_by_one_store_only() {
 #[tokio::test]
 async fn a_lock_that_outlasts_its_store_for_a_moment_is_waited_for() {
     let (dir, expected) = create_closed_store(10).await;
-    // Stands for the copy that a child process has until it executes its program.
+    // A child process keeps a copy of its parent's lock until it calls `exec`. This open file
+    // imitates such a copy.
     let copy = std::fs::File::open(dir.path().join("LOCK")).unwrap();
     copy.lock().unwrap();
     let release = async {

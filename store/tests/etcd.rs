@@ -1,4 +1,5 @@
-//! The store on etcd: loss of etcd, of connections and of other masters.
+//! Tests of the store with etcd as its backend. The tests stop etcd, cut connections, and stop
+//! other masters.
 
 #![allow(clippy::unwrap_used)]
 
@@ -222,11 +223,11 @@ async fn secrets_are_encrypted_and_another_key_is_refused() {
     let other = EtcdConfig { encryption_key: [2; 32], ..etcd.config() };
     let error = Store::etcd(other).await.unwrap_err();
     assert!(error.to_string().contains("another sealing key"), "{error}");
-    // More than one page of keys.
+    // The store has so many keys that it must load them from etcd in more than one page.
     let store = etcd.store().await;
     assert_eq!(all_entries(&store).len(), 701);
     assert_eq!(store.snapshot().get("s/77").unwrap().value, "TOP-SECRET");
-    // Keys of other users are ignored.
+    // A store ignores the keys that another store writes to the same etcd under a different prefix.
     let other = EtcdConfig { prefix: "/other".into(), ..etcd.config() };
     let other = Store::etcd(other).await.unwrap();
     assert!(all_entries(&other).is_empty());
@@ -258,7 +259,7 @@ async fn refusals_of_etcd_are_reported() {
         matches!(&error, StoreError::Unavailable(why) if why.contains("127.0.0.1:1")),
         "{error}"
     );
-    // A dead endpoint is skipped.
+    // The store skips an endpoint that refuses connections, and uses the next endpoint.
     let endpoints = vec!["127.0.0.1:1".into(), etcd.endpoint.clone()];
     Store::etcd(EtcdConfig { endpoints, ..etcd.config() }).await.unwrap();
 }
@@ -273,7 +274,8 @@ async fn a_member_without_quorum_is_noticed() {
     let follower = Store::etcd(first.config()).await.unwrap();
     let mut leadership = follower.leadership();
     with_timeout(leadership.wait_for(|leadership| leadership.leader.is_some())).await.unwrap();
-    // The connection stays open without events.
+    // Without the second member, etcd has no quorum. The connection to the first member stays open,
+    // but delivers no events.
     second.kill();
     with_timeout(leadership.wait_for(|leadership| leadership.leader.is_none())).await.unwrap();
     drop(leader);
@@ -292,7 +294,8 @@ impl CertificateAuthority {
         self.0.pem().into_bytes()
     }
 
-    /// A certificate for loopback and its key.
+    /// Issues a certificate for the loopback address. Returns the certificate and its private key,
+    /// both in PEM format.
     fn issue_certificate(&self) -> (Vec<u8>, Vec<u8>) {
         let mut params = CertificateParams::new(vec!["127.0.0.1".to_owned()]).unwrap();
         params.extended_key_usages =

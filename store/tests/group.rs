@@ -1,5 +1,5 @@
-//! A group of three stores through their public API, over a network in memory:
-//! all of them take writes, reads and watches, and one may fail.
+//! Tests a group of three stores through their public API, over an in-memory network. Every store
+//! must serve writes, reads and watches, and the group must survive the failure of one store.
 
 use std::time::Duration;
 
@@ -17,7 +17,8 @@ fn put_txn(name: &str, text: &str) -> Txn {
     Txn::default().write(Write::Put(Key::from(name), draft))
 }
 
-/// Returns the index of the leader among the stores `among`.
+/// Waits until one of the stores with the indexes in `among` becomes the leader, and returns that
+/// store's index.
 async fn wait_for_leader(stores: &[Store], among: &[usize]) -> usize {
     let mut waiting = JoinSet::new();
     for index in among.iter().copied() {
@@ -72,8 +73,7 @@ async fn writes_go_on_after_the_leader_is_cut_off() {
     stores[others[0]].commit(put_txn("a", "1")).await.unwrap();
     network.cut(first as u64 + 1);
     stores[others[0]].commit(put_txn("a", "2")).await.unwrap();
-    // The old leader soon notices that it no longer leads, and fails all
-    // requests.
+    // The old leader soon notices that it is no longer the leader, and then fails all its requests.
     let mut leadership = stores[first].leadership();
     let stepped_down = leadership.wait_for(|leadership| leadership.leader.is_none());
     timeout(scaled(Duration::from_secs(10)), stepped_down).await.unwrap().unwrap();

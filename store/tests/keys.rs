@@ -1,4 +1,4 @@
-//! Changing the encryption key of a store on disk.
+//! Tests that change the encryption key of a store on disk.
 
 use std::path::{Path, PathBuf};
 
@@ -13,7 +13,8 @@ async fn write_secret(store: &Store) {
     store.commit(Txn::default().write(Write::Put(Key::from(NAME), draft))).await.unwrap();
 }
 
-/// The files below `path` in which `key` decrypts a value, live or not.
+/// Returns the files under `path` that contain a value that `key` can decrypt. Old values that were
+/// overwritten since count too.
 fn files_decryptable_with(key: &[u8; 32], path: &Path) -> Vec<PathBuf> {
     if let Ok(files) = std::fs::read_dir(path) {
         return files.flat_map(|file| files_decryptable_with(key, &file.unwrap().path())).collect();
@@ -46,7 +47,8 @@ async fn a_former_key_opens_no_file() {
         assert!(Store::open(config(new)).await.is_err(), "it needs both keys");
 
         let store = Store::open_with_keys(config(new), &[old]).await.unwrap();
-        // Writes meanwhile stay in the log, and move to its new files.
+        // In odd rounds, write during the re-encryption. These writes stay in the log, so they must
+        // be moved to the new log files.
         let writes = async {
             for _ in 0..round % 2 * 50 {
                 write_secret(&store).await;
@@ -59,7 +61,7 @@ async fn a_former_key_opens_no_file() {
 
         assert!(Store::open(config(old)).await.is_err());
         if round > 2 {
-            // As after a crash: only snapshot and log count.
+            // Imitate a crash, so that the store starts from only its snapshot and its log.
             std::fs::remove_file(dir.path().join("log/CLOSED")).unwrap();
             std::fs::write(dir.path().join("state.busy"), "").unwrap();
         }

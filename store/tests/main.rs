@@ -1,4 +1,4 @@
-//! The store through its public functions, with real files and processes.
+//! Tests the store through its public functions, with real files and processes.
 
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 

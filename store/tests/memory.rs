@@ -1,5 +1,5 @@
-//! Memory after a burst. The only test in its file, because it measures its
-//! process.
+//! Tests that the store releases its memory after a burst of writes and deletions. This test has a
+//! file of its own, because it measures the memory of the whole process.
 
 #![allow(clippy::unwrap_used)]
 
@@ -12,10 +12,11 @@ use skiff_test_needs::scaled;
 const OBJECTS: usize = 20_000;
 const VALUE_BYTES: usize = 4 << 10;
 
-/// Memory that may remain: a history window, and free memory of the allocator.
+/// The number of additional bytes that the process may still use after the burst. This allows for
+/// the history of events, and for free memory that the allocator keeps.
 const MAX_REMAINING_BYTES: usize = 24 << 20;
 
-/// Resident bytes of this process.
+/// Returns the resident memory (RSS) of this process, in bytes.
 fn resident_memory_bytes() -> usize {
     let status = std::fs::read_to_string("/proc/self/status").unwrap();
     let kib = status.split_once("VmRSS:").unwrap().1.split_whitespace().next().unwrap();
@@ -44,7 +45,7 @@ async fn a_burst_leaves_little_memory_behind() {
         Write::Put(key, Draft { bytes, revision_at: None, encrypted: false })
     })
     .await;
-    // One large block, like the response to a list.
+    // Allocate one large block of memory, as the response to a list request would.
     let mut list = Vec::<u8>::new();
     for entry in store.snapshot().range(&KeyRange::all()) {
         list.extend_from_slice(&entry.value);

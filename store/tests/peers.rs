@@ -1,5 +1,5 @@
-//! Members on disk, connected over TLS on loopback: joining, failures, new
-//! addresses and forced new groups.
+//! Tests of members that keep their data on disk, and connect to each other over TLS on the
+//! loopback interface. The tests cover joining, failures, changed addresses and forced new groups.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -23,7 +23,8 @@ use tokio_rustls::TlsAcceptor;
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// A CA, and one certificate that all members use.
+/// The TLS configurations of the test members. All members share one certificate, which a test CA
+/// has signed.
 struct SharedTlsConfig {
     server: Arc<rustls::ServerConfig>,
     client: Arc<rustls::ClientConfig>,
@@ -85,7 +86,7 @@ impl SharedTlsConfig {
             tls: self.client.clone(),
             moved: Vec::new(),
         });
-        // Small enough that joining requires snapshots.
+        // Truncate the log early, so that a member that joins needs a snapshot.
         config.snapshot_log_bytes = 16 << 10;
         config.request_timeout = Duration::from_secs(3);
         adjust(&mut config);
@@ -122,7 +123,8 @@ impl RunningMember {
         self.store.close().await.unwrap();
     }
 
-    /// Waits until a condition holds for this member's store.
+    /// Waits until `condition` is true for this member's store. After a timeout, panics with a
+    /// message that includes `description`.
     async fn wait_until(&self, description: &str, condition: impl Fn(&Store) -> bool) {
         let began = Instant::now();
         while !condition(&self.store) {
@@ -168,13 +170,15 @@ fn encrypted_put_txn(key: &str, text: &str) -> Txn {
         .write(Write::Put(Key::from(key), Draft { bytes, revision_at: None, encrypted: true }))
 }
 
-/// Joins a new member in `dir` as a voter.
+/// Starts a new member in `dir`, adds it to the group through `existing_member`, and waits until
+/// the new member is a voter.
 async fn join_as_voter(
     tls: &SharedTlsConfig,
     dir: &Path,
     existing_member: &RunningMember,
 ) -> RunningMember {
-    // Like `skiff server --join`: the address is known before the id.
+    // As with `skiff server --join`, the new member first chooses its address, and then gets its id
+    // from the group.
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
     let contact = Contact { address, name: String::new(), promote: true };
@@ -208,13 +212,13 @@ async fn members_join_and_no_write_is_lost_with_one_of_them() {
     let revision = members[1].put_with_retries("a", "from the second").await;
     assert_eq!(members[2].get_with_retries("a").await.as_deref(), Some("from the second"));
 
-    // The first member, which leads, stops.
+    // Stop the first member, which is the leader.
     let leader = members.remove(0);
     leader.stop().await;
     assert_eq!(members[0].put_with_retries("a", "without the first").await, revision + 1);
     assert_eq!(members[1].get_with_retries("a").await.as_deref(), Some("without the first"));
 
-    // It returns with another address and announces it.
+    // The first member returns with a different address, and announces this address to the group.
     let first = tls.start_member(&dir.path().join("1")).await;
     assert_eq!(first.get_with_retries("a").await.as_deref(), Some("without the first"));
     let moved = first.address.to_string();
@@ -246,7 +250,7 @@ async fn a_member_that_was_removed_while_down_is_told() {
     assert_eq!(error, StoreError::Removed);
     let read = returned.store.snapshot_latest().await;
     assert!(matches!(read, Err(StoreError::Removed)), "{read:?}");
-    // The others are not disturbed.
+    // The return of the removed member does not disturb the remaining members.
     assert_eq!(members[1].get_with_retries("k7").await.unwrap().len(), 300);
     returned.accept_task.abort();
     for member in members {
@@ -261,14 +265,14 @@ async fn one_of_three_writes_only_after_forcing_a_new_group() {
     for member in start_group_of_three(&tls, dir.path()).await {
         member.stop().await;
     }
-    // One of three members has no quorum.
+    // Start only one of the three members. This member alone has no quorum.
     let first = tls.start_member(&dir.path().join("1")).await;
     let error =
         timeout(scaled(Duration::from_secs(15)), first.store.commit(encrypted_put_txn("a", "1")))
             .await
             .unwrap();
     assert!(matches!(error, Err(StoreError::Unavailable(_))), "one of three decides nothing");
-    // It starts a new group of one instead.
+    // Restart the member with `force_new_group`, so that it becomes the only member of a new group.
     first.stop().await;
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let forced = tls
@@ -284,7 +288,7 @@ async fn one_of_three_writes_only_after_forcing_a_new_group() {
     let restarted = tls.start_member(&dir.path().join("1")).await;
     assert_eq!((restarted.store.group(), restarted.store.members().len()), (group, 1));
     assert_eq!(restarted.get_with_retries("a").await.as_deref(), Some("2"));
-    // New members replace the lost ones, under new ids.
+    // A member that replaces a lost member gets a new id.
     let fourth = join_as_voter(&tls, &dir.path().join("4"), &restarted).await;
     let ids: Vec<_> = fourth.store.members().iter().map(|member| member.id).collect();
     assert_eq!(ids, [1, 4]);
@@ -299,7 +303,8 @@ async fn a_group_is_forced_once() {
     let first = tls.start_member(&dir.path().join("1")).await;
     let mut group = first.store.group();
     first.stop().await;
-    // The flag is in a systemd unit, and the machine restarts.
+    // The flag may stay in a systemd unit, so that it is set again at every restart. Each case
+    // gives whether the flag is set at one start, and whether that start must create a new group.
     let starts = [(true, true), (true, false), (true, false), (false, false), (true, true)];
     for (start, (flag, is_new)) in starts.into_iter().enumerate() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -318,7 +323,8 @@ async fn members_with_new_addresses_reconnect_after_one_is_told() {
     for member in start_group_of_three(&tls, dir.path()).await {
         member.stop().await;
     }
-    // All addresses are new.
+    // All three members restart with new addresses. Only the first member is told the addresses of
+    // the other two.
     let second = tls.start_member(&dir.path().join("2")).await;
     let third = tls.start_member(&dir.path().join("3")).await;
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();

@@ -1,4 +1,5 @@
-//! Reopening a store: state, history and files of earlier versions.
+//! Tests that reopen a store. The store must keep its state and its history of events, and must
+//! read the files of earlier versions.
 
 use bytes::Bytes;
 use skiff_store::{Draft, Key, KeyRange, Revision, Store, StoreConfig, Txn, Write};
@@ -27,15 +28,15 @@ async fn all_data_survives_a_clean_close() {
     }
 }
 
-/// Returns the state that readers see, to compare it before and after a
-/// restart.
+/// Returns the revision, the digest and all entries of the store, so that a test can compare them
+/// before and after a restart.
 fn visible_state(store: &Store) -> (Revision, u128, Vec<std::sync::Arc<skiff_store::Entry>>) {
     let snapshot = store.snapshot();
     (snapshot.revision(), store.stats().digest, snapshot.range(&KeyRange::all()).cloned().collect())
 }
 
-/// Writes new keys, replacements, deletions, secrets, and values that take many
-/// rows of the tree.
+/// Writes a mix of new keys, replacements, deletions and encrypted values. Some values are so large
+/// that they take many rows of the state tree.
 async fn write_sample_data(store: &Store, rounds: u32) {
     for n in 0..rounds {
         store
@@ -89,7 +90,7 @@ async fn watches_resume_across_a_restart() {
 #[tokio::test]
 async fn snapshots_and_truncation_lose_nothing() {
     let dir = tempfile::tempdir().unwrap();
-    // Small enough for many snapshots in a short test.
+    // Use a small threshold, so that the store writes many snapshots during this short test.
     let config =
         StoreConfig { snapshot_log_bytes: 100_000, ..StoreConfig::new(dir.path(), [1; 32]) };
     for _ in 0..3 {
@@ -103,7 +104,7 @@ async fn snapshots_and_truncation_lose_nothing() {
         let store = Store::open(config.clone()).await.unwrap();
         assert_eq!(visible_state(&store), expected);
         assert_eq!(store.stats().loaded_index, applied, "from the tree");
-        // Another start, without the tree.
+        // Start again without the state tree, so that the store must load a snapshot.
         store.close().await.unwrap();
         skiff_files::remove_tree(&dir.path().join("state")).unwrap();
         let store = Store::open(config.clone()).await.unwrap();
@@ -137,8 +138,8 @@ fn copy_dir(from: &std::path::Path, to: &std::path::Path) {
     }
 }
 
-/// `format-1` was written by the first release: 60 writes to 20 keys, a fourth
-/// of them encrypted, then a clean close.
+/// The first release of Skiff wrote the store in the directory `format-1`. That store received 60
+/// writes to 20 keys, a quarter of them encrypted, and was then closed cleanly.
 #[tokio::test]
 async fn opens_a_store_of_the_first_release() {
     let released = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/format-1");

@@ -1,5 +1,5 @@
-//! Saving the state on a slow disk. The only test in its file, because it replaces a function of
-//! the C library.
+//! Tests that the store can save its state on a slow disk. This test has a file of its own, because
+//! it replaces a function of the C library for the whole process.
 
 #![allow(clippy::unwrap_used)]
 
@@ -10,14 +10,16 @@ use bytes::Bytes;
 use skiff_store::{Draft, Key, Store, StoreConfig, Txn, Write};
 use skiff_test_needs::scaled;
 
-/// `sled` can deadlock when each of its threads has a write.
+/// The number of threads of `sled`. `sled` can deadlock if all these threads are writing at the
+/// same time.
 const SLED_THREADS: usize = 7;
 
 static CONCURRENT_WRITES: AtomicUsize = AtomicUsize::new(0);
 static MAX_CONCURRENT_WRITES: AtomicUsize = AtomicUsize::new(0);
 
-/// Each write of `sled` ends with this call.
-// SAFETY: the signature is that of the C library's function.
+/// Replaces the C library's `sync_file_range`, which `sled` calls at the end of each write. The
+/// replacement is slow, and counts the writes that run at the same time.
+// SAFETY: this function has the same signature as the C library's function that it replaces.
 #[unsafe(no_mangle)]
 extern "C" fn sync_file_range(_: libc::c_int, _: i64, _: i64, _: libc::c_uint) -> libc::c_int {
     let running = CONCURRENT_WRITES.fetch_add(1, SeqCst) + 1;
@@ -30,7 +32,8 @@ extern "C" fn sync_file_range(_: libc::c_int, _: i64, _: i64, _: libc::c_uint) -
 #[tokio::test]
 async fn a_save_never_occupies_all_threads_of_sled() {
     let dir = tempfile::tempdir().unwrap();
-    // Full pages, values of many rows, and the removal of those rows.
+    // The first two cases fill whole pages of `sled`. The third case writes a value that takes many
+    // rows, and the last case removes those rows.
     for (keys, size) in [(300, 3_900), (300, 3_900), (1, 1 << 20), (1, 1)] {
         let store = Store::open(StoreConfig::new(dir.path(), [1; 32])).await.unwrap();
         let draft =

@@ -1,4 +1,4 @@
-//! The store through its public API: commits, conflicts, lists, watches.
+//! Tests commits, conflicts, lists and watches through the store's public API.
 
 #![allow(clippy::unwrap_used)]
 
@@ -30,15 +30,16 @@ fn delete_txn(name: &str) -> Txn {
     Txn::default().write(Write::Delete(key(name)))
 }
 
-/// Resources of a store: its directory or etcd.
+/// Keeps a store's temporary directory or etcd server alive while a test uses the store.
 enum BackendResources {
     Memory,
     Disk(#[expect(dead_code)] tempfile::TempDir),
     Etcd(#[expect(dead_code)] Box<EtcdServer>),
 }
 
-/// Opens one store of each kind, so that every test covers all of them. etcd's
-/// revisions do not start at zero, so tests count from the first one.
+/// Opens one store for each backend (memory, disk and etcd), so that a test covers all backends.
+/// The revisions of etcd do not start at zero, so tests count revisions from the store's initial
+/// revision.
 async fn open_store_of_each_backend() -> Vec<(&'static str, Store, BackendResources)> {
     let dir = tempfile::tempdir().unwrap();
     let disk = Store::open(StoreConfig::new(dir.path(), [1; 32])).await.unwrap();
@@ -53,7 +54,8 @@ async fn open_store_of_each_backend() -> Vec<(&'static str, Store, BackendResour
     stores
 }
 
-/// Returns a function that numbers the revisions after the newest one.
+/// Returns a function that converts a number `n` into the `n`-th revision after the store's current
+/// revision.
 fn revision_counter(store: &Store) -> impl Fn(u64) -> Revision + use<> {
     let Revision(base) = store.revision();
     move |n| Revision(base + n)
@@ -150,7 +152,7 @@ async fn one_of_many_writers_of_the_same_revision_wins() {
         for _ in 0..16 {
             let store = store.clone();
             tasks.spawn(async move {
-                // Each adds ten, and retries after every conflict.
+                // Each task increments the counter ten times, and retries after every conflict.
                 for _ in 0..10 {
                     loop {
                         let entry = store.snapshot().get("counter").unwrap();
@@ -188,7 +190,8 @@ async fn snapshots_are_immutable() {
             before.range(&KeyRange::prefix("k")).map(|entry| entry.key.to_string()).collect();
         assert_eq!(old.len(), 10, "{kind}");
         assert!(before.range(&KeyRange::all()).all(|entry| entry.value == "old"), "{kind}");
-        // The same state by its revision.
+        // Requesting the old revision must return the same state as the snapshot that was taken
+        // earlier.
         let again = store.snapshot_at(before.revision()).unwrap();
         assert!(again.range(&KeyRange::all()).eq(before.range(&KeyRange::all())), "{kind}");
         assert_eq!(store.snapshot_latest().await.unwrap().revision(), nth_revision(13), "{kind}");
@@ -217,7 +220,8 @@ async fn a_watch_reports_every_change_once_and_in_order() {
         };
         let mut seen = Vec::new();
         while seen.len() < 300 {
-            // Cancelling `next` must lose no event.
+            // The very short timeout often cancels `watch.next()`. A cancelled call must not lose
+            // an event.
             let Ok(events) =
                 tokio::time::timeout(scaled(Duration::from_micros(300)), watch.next()).await
             else {
@@ -277,7 +281,8 @@ async fn a_narrow_watch_misses_nothing_and_keeps_up_while_it_sleeps() {
 
         assert!(tokio::time::timeout(Duration::ZERO, watch.next()).await.is_err(), "{kind}");
         let skipped_revision = store.commit(put_txn("a/2", other_value)).await.unwrap().revision;
-        // A write may be answered before it is announced, but the one before it has been.
+        // The store may answer a write before it notifies the watches of that write. So write once
+        // more, to be sure that the watches were notified of the previous write.
         store.commit(put_txn("a/2", other_value)).await.unwrap();
         store.compact(skipped_revision).unwrap();
         let next = store.commit(put_txn("b/1", tagged_value)).await.unwrap().revision;

@@ -1,120 +1,129 @@
-//! Checks that the operations of clients are linearizable.
+//! Checks that the operations of clients are linearizable. This means that each operation appears
+//! to take effect at one moment between its start and its end.
 //!
-//! Every change of the store has a revision, and revisions order all changes.
-//! So the checker need not search for an order that explains the results, which
-//! is hard: the order is given, and checking a history takes linear time. A
-//! history is linearizable when
+//! Every change of the store has a revision, and the revisions put all changes in order. So the
+//! checker does not have to search for an order that explains the results, which would be hard.
+//! Because the order is given, checking a history takes linear time.
 //!
-//! - each revision is the effect of exactly one call, and each call has at most
-//!   one effect, whatever its outcome;
-//! - a call that reported success took effect at the reported revision, with
-//!   its conditions true just before;
-//! - a read, and a refused condition, show the state at one revision;
-//! - real time is respected: the result or effect of a call is not older than
-//!   any revision that a client knew when the call began.
+//! A history is linearizable if all of these rules are true:
+//!
+//! - Each revision is the effect of exactly one call. Each call has at most one effect, whatever
+//!   its outcome is.
+//! - A call that reported success took effect at the reported revision, and its conditions were
+//!   true just before that revision.
+//! - The result of a read, or of a failed condition, shows the state at one revision.
+//! - Real time is respected. The result or the effect of a call is not older than any revision that
+//!   a client knew when the call began.
 //!
 //! A write with an unknown outcome may take effect at any later time.
 //!
-//! Watches are checked in ranges of revisions: a watch must report exactly the
-//! changes within the range, in their order.
+//! A watch is checked for one range of revisions at a time. The watch must report exactly the
+//! changes within that range, in the right order.
 //!
-//! The simulation uses this checker, and so do tests of real processes (feature
-//! `checker`). Their clients see the store through an API, where not every
-//! change is recorded ([`History::of_some_keys`]) and some responses hold less
+//! The simulation uses this checker. Tests of real processes use it too, through the feature
+//! `checker`. The clients of those tests see the store only through an API. Therefore not every
+//! change is recorded ([`History::of_some_keys`]), and some responses contain less information
 //! ([`Outcome::Refused`], [`Outcome::Got`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::types::{Compare, Event, Txn, Write};
 
-/// An operation with its outcome.
+/// One operation that a client has started, together with its outcome once the outcome is recorded.
 #[derive(Debug)]
 struct Call {
     operation: Operation,
-    /// Newest revision that any client knew when the call began.
+    /// The newest revision that any client knew when the call began.
     known_revision: u64,
     outcome: Option<Outcome>,
 }
 
-/// Operation of a client.
+/// An operation that a client requests from the store.
 #[derive(Debug)]
 pub enum Operation {
-    /// A transaction. Each put writes the number of the call as its value.
+    /// Commits a transaction. Each put must write the number of the call as its value, so that the
+    /// checker can tell which call wrote a value.
     Write(Txn),
-    /// The newest state of all keys.
+    /// Reads the newest state of all keys.
     Read,
-    /// The newest state of one key.
+    /// Reads the newest state of one key.
     Get(String),
 }
 
-/// Outcome of an operation, as the client sees it.
+/// The outcome of an operation, as the client sees it.
 #[derive(Debug)]
 pub enum Outcome {
     /// The transaction succeeded.
     Written {
-        /// Revision of the transaction, or the newest one if it changed
-        /// nothing.
+        /// The revision of the transaction. If the transaction changed nothing, this is the store's
+        /// newest revision.
         revision: u64,
-        /// Whether it changed anything.
+        /// Whether the transaction changed at least one key.
         changed: bool,
     },
-    /// A condition did not hold.
+    /// A condition of the transaction was false, and the store reported the current state of the
+    /// condition's key.
     Conflict {
-        /// Key of the condition.
+        /// The key whose condition was false.
         key: String,
-        /// Revision of the last write, if the key exists.
+        /// The revision at which the key was last written, or `None` if the key does not exist.
         modified: Option<u64>,
     },
-    /// A condition did not hold; the current state of the key is not reported.
+    /// A condition of the transaction was false, but the response does not report the key's current
+    /// state.
     Refused,
-    /// The term of the transaction is over.
+    /// The transaction required a certain Raft term, and that term has ended.
     Deposed,
-    /// The state of all keys.
+    /// The result of reading all keys.
     Read {
-        /// Revision of the state.
+        /// The revision at which the keys were read.
         revision: u64,
-        /// Key, revision of its last write, value.
+        /// For each key: its name, the revision at which it was last written, and its value.
         entries: Vec<(String, u64, Vec<u8>)>,
     },
-    /// Revision of the last write and value, if the key exists.
+    /// The result of reading one key: the revision at which the key was last written, and its
+    /// value. Contains `None` if the key does not exist.
     Got(Option<(u64, Vec<u8>)>),
-    /// Unknown outcome, or none.
+    /// The client received no response, or a response that does not tell whether the operation took
+    /// effect.
     Unknown,
 }
 
 /// One change of one key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Change {
-    /// The key.
+    /// The key that was written or deleted.
     pub key: String,
-    /// New value, `None` for a deletion.
+    /// The key's new value, or `None` if the key was deleted.
     pub value: Option<Vec<u8>>,
 }
 
-/// All calls and all changes of a run.
+/// A record of all calls of clients, and of all changes of the store, during one test run.
 #[derive(Default)]
 pub struct History {
     calls: Vec<Call>,
-    /// Changes of each revision, as members published them.
+    /// The changes that the members have published, by revision.
     changes: BTreeMap<u64, Vec<Change>>,
+    /// The newest revision that a member has published or a client has seen so far.
     newest_known_revision: u64,
-    /// Revisions may be missing: they belong to keys that are not recorded.
+    /// Whether only the changes of some keys are recorded. If so, the revisions that changed other
+    /// keys are missing from the history.
     has_only_some_keys: bool,
 }
 
 impl History {
-    /// Creates a history that records only the changes of some keys: revisions
-    /// may be missing between them.
+    /// Creates a history that records only the changes of some keys. Such a history may have gaps
+    /// between its revisions.
     pub fn of_some_keys() -> Self {
         Self { has_only_some_keys: true, ..Self::default() }
     }
 
-    /// Number of the next call.
+    /// Returns the number that the next call will get.
     pub fn next_call(&self) -> usize {
         self.calls.len()
     }
 
-    /// Records the start of a call and returns its number.
+    /// Records the start of a call, and returns the call's number.
     pub fn begin(&mut self, operation: Operation) -> usize {
         self.calls.push(Call {
             operation,
@@ -124,7 +133,7 @@ impl History {
         self.calls.len() - 1
     }
 
-    /// Returns the operation of a call.
+    /// Returns the operation of the call with the number `call`.
     pub fn operation(&self, call: usize) -> &Operation {
         &self.calls[call].operation
     }
@@ -141,8 +150,8 @@ impl History {
         self.calls[call].outcome = Some(outcome);
     }
 
-    /// Records the events that a member has published. All members must publish
-    /// the same.
+    /// Records the events that a member has published. Returns an error if different events were
+    /// already recorded for the same revision.
     pub fn publish(&mut self, events: &[Event]) -> Result<(), String> {
         for same_revision in events.chunk_by(|a, b| a.revision == b.revision) {
             self.record(
@@ -153,10 +162,11 @@ impl History {
         Ok(())
     }
 
-    /// Records all changes at one revision. Every observer must see the same.
+    /// Records all changes at one revision. Returns an error if another observer has seen different
+    /// changes at this revision.
     pub fn record(&mut self, revision: u64, changes: Vec<Change>) -> Result<(), String> {
-        // Only committed changes are published, so later operations must see
-        // them.
+        // Only committed changes are published, so every operation that begins later must see this
+        // revision.
         self.newest_known_revision = self.newest_known_revision.max(revision);
         match self.changes.get(&revision) {
             None => {
@@ -168,12 +178,12 @@ impl History {
         }
     }
 
-    /// Newest published revision.
+    /// Returns the newest published revision, or 0 if nothing was published.
     pub fn newest(&self) -> u64 {
         self.changes.last_key_value().map_or(0, |(revision, _)| *revision)
     }
 
-    /// Number of writes that reported success.
+    /// Returns the number of writes that reported success.
     pub fn acknowledged(&self) -> usize {
         self.calls
             .iter()
@@ -181,8 +191,8 @@ impl History {
             .count()
     }
 
-    /// Checks the changes that a watch of a key prefix reported after one
-    /// revision and up to another.
+    /// Checks that a watch of the key prefix `prefix` has received exactly the recorded changes.
+    /// The checked range of revisions excludes `after` and includes `to`.
     pub fn check_watch(
         &self,
         prefix: &str,
@@ -204,7 +214,8 @@ impl History {
         ))
     }
 
-    /// Checks all calls, at the end of the run.
+    /// Checks that the whole history is linearizable. Call this at the end of the run. The error
+    /// describes the first violation that is found.
     pub fn check(&self) -> Result<(), String> {
         if !self.has_only_some_keys {
             for (revision, expected) in self.changes.keys().zip(1..) {
@@ -324,7 +335,8 @@ impl History {
         self.check_changes_belong_to_calls(&acknowledged_deletes)
     }
 
-    /// The reason why a transaction cannot have succeeded at `revision`, if there is one.
+    /// Returns the reason why a transaction cannot have succeeded at `revision`, or `None` if the
+    /// reported success agrees with the history.
     fn reason_write_is_impossible(
         &self,
         txn: &Txn,
@@ -359,8 +371,8 @@ impl History {
         (*recorded != expected).then(|| format!("revision {revision} is {recorded:?}"))
     }
 
-    /// Checks that each change belongs to a call, and that each call took
-    /// effect at most once. Values name the call that wrote them.
+    /// Checks that each change was made by a call, and that each call took effect at most once. A
+    /// written value identifies its call, because the value is the call's number.
     fn check_changes_belong_to_calls(&self, acknowledged_deletes: &[u64]) -> Result<(), String> {
         let acknowledged: BTreeSet<u64> = acknowledged_deletes.iter().copied().collect();
         let mut revision_by_value: BTreeMap<Vec<u8>, u64> = BTreeMap::new();
@@ -383,8 +395,9 @@ impl History {
                 }
             }
         }
-        // Deletions do not name their call. Those without an acknowledgement
-        // cannot outnumber the unanswered calls that requested them.
+        // A deletion has no value that would identify its call, so deletions can only be counted. A
+        // key must not have more unacknowledged deletions than there are unanswered calls that
+        // tried to delete the key.
         for (key, count) in unacknowledged_deletes {
             let deletes_key = |write: &Write| matches!(write, Write::Delete(k) if **k == *key);
             let may_have_deleted_key = |call: &&Call| {
@@ -400,8 +413,8 @@ impl History {
         Ok(())
     }
 
-    /// Returns the call that wrote `value`, if it may have taken effect at
-    /// `revision`.
+    /// Returns the number of the call that wrote `value`. Returns an error if there is no such
+    /// call, or if that call cannot have taken effect at `revision`.
     fn call_that_wrote(&self, value: &[u8], revision: u64) -> Result<usize, String> {
         let number: usize = (std::str::from_utf8(value).ok())
             .and_then(|text| text.parse().ok())
@@ -429,7 +442,7 @@ impl History {
 }
 
 impl Change {
-    /// Converts an event of a watch.
+    /// Creates the `Change` that a watch event describes.
     pub fn of(event: &Event) -> Self {
         Self {
             key: event.key().to_string(),
@@ -438,6 +451,7 @@ impl Change {
     }
 }
 
+/// Returns the key that a condition refers to, or `None` for a condition on the Raft term.
 fn condition_key(compare: &Compare) -> Option<&str> {
     match compare {
         Compare::Absent(key) | Compare::Unchanged(key, _) | Compare::Present(key) => Some(key),
@@ -445,6 +459,8 @@ fn condition_key(compare: &Compare) -> Option<&str> {
     }
 }
 
+/// Returns whether a condition is true for a key that was last written at the revision `modified`.
+/// `None` means that the key does not exist. A condition on the Raft term always counts as true.
 fn is_condition_true(compare: &Compare, modified: Option<u64>) -> bool {
     match compare {
         Compare::Absent(_) => modified.is_none(),
@@ -454,10 +470,11 @@ fn is_condition_true(compare: &Compare, modified: Option<u64>) -> bool {
     }
 }
 
-/// Changes of one key, in order.
+/// All changes of one key, oldest first. Each change is a revision and the new value, which is
+/// `None` for a deletion.
 type KeyHistory = Vec<(u64, Option<Vec<u8>>)>;
 
-/// The state at every revision.
+/// The changes of each key, from which the store's state at any revision can be looked up.
 struct StateHistory(BTreeMap<String, KeyHistory>);
 
 impl StateHistory {
@@ -472,20 +489,22 @@ impl StateHistory {
         Self(keys)
     }
 
+    /// Returns the key's newest change at or before `revision`. The change may be a deletion.
     fn last_change_up_to(&self, key: &str, revision: u64) -> Option<&(u64, Option<Vec<u8>>)> {
         let history = self.0.get(key)?;
         history[..history.partition_point(|(changed_at, _)| *changed_at <= revision)].last()
     }
 
-    /// Revision of the key's last write, if it exists at `revision`.
+    /// Returns the revision at which the key was last written, as seen at `revision`. Returns
+    /// `None` if the key does not exist at `revision`.
     fn last_write_revision(&self, key: &str, revision: u64) -> Option<u64> {
         self.last_change_up_to(key, revision)
             .filter(|(_, value)| value.is_some())
             .map(|(changed_at, _)| *changed_at)
     }
 
-    /// Revisions of the key's last write, at `from` and after each later
-    /// change.
+    /// Returns each state that the key had at the revision `from` or later. A state is the revision
+    /// of the key's last write, or `None` while the key does not exist.
     fn key_states_since(&self, key: &str, from: u64) -> impl Iterator<Item = Option<u64>> {
         let history = self.0.get(key).map_or(&[][..], Vec::as_slice);
         let later = &history[history.partition_point(|(changed_at, _)| *changed_at <= from)..];
@@ -493,12 +512,13 @@ impl StateHistory {
             .chain(later.iter().map(|(changed_at, value)| value.is_some().then_some(*changed_at)))
     }
 
-    /// Whether the key was in this state at some revision from `from` on.
+    /// Returns whether the key was ever in the state `modified`, at the revision `from` or later.
     fn had_state_since(&self, key: &str, modified: Option<u64>, from: u64) -> bool {
         self.key_states_since(key, from).any(|state| state == modified)
     }
 
-    /// Whether one of the conditions did not hold at some revision from `from` on.
+    /// Returns whether at least one of the conditions was ever false, at the revision `from` or
+    /// later.
     fn was_any_condition_false_since(&self, compares: &[Compare], from: u64) -> bool {
         compares.iter().any(|compare| {
             let Some(key) = condition_key(compare) else { return false };
@@ -506,7 +526,8 @@ impl StateHistory {
         })
     }
 
-    /// All live keys.
+    /// Returns each key that exists at `revision`, with the revision of its last write and its
+    /// value.
     fn entries_at_revision(&self, revision: u64) -> Vec<(String, u64, Vec<u8>)> {
         (self.0.keys())
             .filter_map(|key| {

@@ -1,4 +1,4 @@
-//! Valid histories, and invalid ones that the checker must reject.
+//! Tests that the checker accepts valid histories and rejects invalid histories.
 
 use std::sync::Arc;
 
@@ -31,7 +31,8 @@ fn read_outcome(revision: u64, entries: &[(&str, u64, &str)]) -> Outcome {
     Outcome::Read { revision, entries: entries.iter().map(entry).collect() }
 }
 
-/// Checks a history of two successive writes of one key, continued by `continue_history`.
+/// Builds a history in which one key is written twice, lets `continue_history` add more operations,
+/// and returns the checker's verdict.
 fn check_after_two_writes(continue_history: impl FnOnce(&mut History)) -> Result<(), String> {
     let mut history = History::default();
     for (revision, call) in [(1, 0), (2, 1)] {
@@ -43,7 +44,7 @@ fn check_after_two_writes(continue_history: impl FnOnce(&mut History)) -> Result
     history.check()
 }
 
-/// Records one deletion that a number of callers report as theirs.
+/// Records a single deletion, which `callers` different calls all report as their own success.
 fn record_deletion_claimed_by(history: &mut History, callers: usize) {
     let delete = || Txn::default().write(Write::Delete(Key::from("a")));
     let calls: Vec<_> = (0..callers).map(|_| history.begin(Operation::Write(delete()))).collect();

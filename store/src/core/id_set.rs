@@ -1,14 +1,14 @@
-//! Set of ids that arrive mostly in order.
+//! A compact set of ids, for ids that are mostly inserted in ascending order.
 //!
-//! Stored as ranges, so that a million consecutive ids cost as much as one.
+//! The ids are stored as ranges, so a million consecutive ids take as little memory as one id.
 
 use std::collections::BTreeMap;
 
-/// Maximum number of ranges. Beyond it the oldest gap is closed: ids missing
-/// there count as received.
+/// The maximum number of ranges in a set. If there are more, the two lowest ranges are merged, and
+/// the missing ids between them count as members of the set.
 const MAX_RANGES: usize = 1024;
 
-/// Last id of each range, by its first.
+/// A set of ids, stored as a map from the first id of each range to its last id.
 #[derive(Debug, Default)]
 pub(super) struct IdSet(BTreeMap<u64, u64>);
 

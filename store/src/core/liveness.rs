@@ -1,7 +1,8 @@
-//! Liveness of the other members, judged by their messages.
+//! Tracks whether the other members are alive, based on the messages that they send.
 //!
-//! A leader sends heartbeats, and each follower answers them. So a silence within one term
-//! means that the peer is dead or slow, and its end shows that the peer was only slow.
+//! A leader sends regular heartbeats, and each follower responds to them. So if a peer sends
+//! nothing for a while within one term, the peer is either dead or slow. If another message then
+//! arrives, the peer was only slow.
 
 use raft::eraftpb::{Message, MessageType};
 
@@ -10,7 +11,7 @@ use crate::log::LogStore;
 use crate::raft_node::HEARTBEAT_TICKS;
 use crate::stats::Follower;
 
-/// The last message of a peer.
+/// The tick and the Raft term of the last message that arrived from a peer.
 #[derive(Clone, Copy)]
 pub(super) struct LastContact {
     pub(super) tick: u64,
@@ -18,7 +19,8 @@ pub(super) struct LastContact {
 }
 
 impl<L: LogStore> Core<L> {
-    /// Notes a sign of life, and the delay before it.
+    /// Records that the peer `from` is alive, and how much later than expected its message has
+    /// arrived.
     pub(super) fn record_peer_contact(&mut self, from: u64, message: &Message) {
         use MessageType::{
             MsgAppend, MsgAppendResponse, MsgHeartbeat, MsgHeartbeatResponse,
@@ -28,7 +30,8 @@ impl<L: LogStore> Core<L> {
             message.get_msg_type(),
             MsgAppend | MsgAppendResponse | MsgHeartbeat | MsgHeartbeatResponse
         );
-        // The regular messages of a term follow its votes at once.
+        // Ignore other messages, except for votes. Votes count, because appends and heartbeats
+        // follow immediately after an election.
         if !is_replication_message && message.get_msg_type() != MsgRequestVoteResponse {
             return;
         }
@@ -42,19 +45,21 @@ impl<L: LogStore> Core<L> {
         }
     }
 
-    /// Notes that messages to `id` are being lost. That is an outage, and no delay.
+    /// Records that messages to member `id` are being lost. The last contact is forgotten, so that
+    /// the outage is not mistaken for a slow connection.
     pub(crate) fn mark_unreachable(&mut self, id: u64) {
         self.peers.remove(&id);
         self.node.report_unreachable(id);
     }
 
-    /// Whether a peer's message has arrived between the last two ticks.
+    /// Returns whether the last message from member `id` arrived between the last two ticks.
     pub(super) fn was_heard_in_last_tick(&self, id: u64) -> bool {
         self.peers.get(&id).is_some_and(|contact| contact.tick + 1 == self.ticks)
     }
 
-    /// The other members, if this one leads. A follower is alive if it has acknowledged an entry
-    /// in this term, and has answered within one and a half election time-outs.
+    /// Returns the progress of the other members, or an empty list if this member is not the
+    /// leader. A follower counts as alive if it has acknowledged an entry in this term, and has
+    /// responded within the last 1.5 election timeouts.
     pub(super) fn followers(&self) -> Vec<Follower> {
         let max_silent_ticks = self.election_timeout() * 3 / 2;
         let to_follower = |(id, matched)| {

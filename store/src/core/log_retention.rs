@@ -1,14 +1,14 @@
-//! Decides how much log a group keeps for slow members.
+//! Decides how many old log entries a member keeps for slow followers.
 //!
-//! A saved state replaces all log before it. But a follower that is slightly
-//! behind would then need the whole state instead of a few entries. So the
-//! members of a group keep the entries just before a saved state, up to a
-//! number of bytes. All of them do, because any may become leader. A follower
-//! that is further behind gets a snapshot.
+//! After a checkpoint, a member no longer needs the log entries before it. But if those entries
+//! were deleted, a follower that is only slightly behind would need a whole snapshot instead of a
+//! few entries. So each member keeps the entries just before the checkpoint, up to a limit in
+//! bytes. All members do this, because any member may become the leader. A follower that is further
+//! behind gets a snapshot.
 //!
-//! The size of an entry is known when it is applied. A few positions of the log
-//! are remembered, with the bytes applied up to each; the log is cut at one of
-//! them.
+//! The size of an entry is known when the entry is applied. This module remembers a few log
+//! positions as *cut points*, each with the total bytes that were applied up to that position. The
+//! log is truncated at one of these cut points.
 
 use std::collections::VecDeque;
 
@@ -86,7 +86,8 @@ mod tests {
         Position { index, term: 2 }
     }
 
-    /// Entries 11 to 100 of ten bytes each.
+    /// Returns a `LogRetention` with a limit of `bytes`, after the entries 11 to 100 were applied.
+    /// Each entry has ten bytes.
     fn retention_after_applying_entries(bytes: u64) -> LogRetention {
         let mut retention = LogRetention::new(bytes, position_at(10));
         (11..=100).for_each(|index| retention.record_applied_entry(position_at(index), 10));
@@ -102,7 +103,8 @@ mod tests {
             ("up to the end", 100, 100, 90),
             ("never what was not there at the start", 10_000, 60, 10),
             ("a state from before the start", 100, 5, 5),
-            // Marks are 40 bytes apart: what is kept may be less, never more.
+            // With this limit, the cut points are 40 bytes apart. So the log may keep less than the
+            // limit, but never more.
             ("between two marks", 640, 100, 38),
         ];
         for (name, bytes, covered, expected) in cases {

@@ -1,17 +1,18 @@
-//! Changes of the group: applies committed ones, and proposes the few that a
-//! member makes by itself.
+//! Proposes and applies changes to the members of the Raft group.
 //!
-//! A member whose address has changed publishes the new one. The leader
-//! promotes a learner that wants a vote once it has caught up, so that a new
-//! voter never delays writes by a long catch-up. A leader that is to be removed
-//! transfers its leadership first. It refuses a change that would leave no
-//! majority of reachable voters, because no later change could repair that.
+//! Clients request most changes, but two kinds are automatic. A member whose address has changed
+//! publishes its new address. And the leader promotes a learner that is meant to become a voter.
+//! The leader waits until the learner has caught up with the log, so that writes never wait for a
+//! new voter that is far behind.
 //!
-//! Leaders no longer contact a member that was removed while it was down or
-//! unreachable. So a member without a leader asks the members that it knows
-//! whether it still belongs to the group, and any of them that has applied the
-//! removal says so. A member that is behind knows neither new members nor their
-//! ids, and does not answer.
+//! A leader that is to be removed transfers its leadership first. A leader refuses any change after
+//! which no majority of the voters would be reachable, because no later change could repair that.
+//!
+//! A member may be removed while it is down or unreachable. No leader contacts that member
+//! afterwards, so it would not learn of its removal. Therefore a member without a leader asks the
+//! other members that it knows whether it still belongs to the group. Any member that has applied
+//! the removal responds. A member whose log is behind may not know new members or their ids yet, so
+//! it does not respond to them.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -27,17 +28,19 @@ use crate::sim::planted::{PlantedBug, is_planted};
 use crate::stats::Follower;
 use crate::types::StoreError;
 
-/// Log entries by which a learner that counts as caught up may be behind.
+/// A follower counts as caught up if it is at most this many log entries behind the leader.
 const MAX_CAUGHT_UP_LAG: u64 = 64;
 
-/// Ticks between two changes that a member makes by itself.
+/// The minimum number of ticks between two membership changes that a member proposes automatically.
 const AUTOMATIC_CHANGE_INTERVAL_TICKS: u64 = 10;
 
-/// Ticks between two questions of a member without a leader whether it was removed.
+/// A member without a leader regularly asks the other members whether it was removed. This is the
+/// interval in ticks.
 const MEMBERSHIP_QUERY_INTERVAL_TICKS: u64 = 30;
 
 impl<L: LogStore> Core<L> {
-    /// Whether a member is this leader or one of its living followers.
+    /// Returns whether member `id` is alive from the leader's point of view. That is true for the
+    /// leader itself, and for followers that have responded recently.
     fn is_member_alive(&self, id: u64) -> bool {
         id == self.member
             || self.followers().iter().any(|follower| follower.id == id && follower.is_alive)
@@ -48,7 +51,8 @@ impl<L: LogStore> Core<L> {
         follower.is_alive && follower.matched + MAX_CAUGHT_UP_LAG >= self.node.log().last_index()
     }
 
-    /// Refuses a change of voters after which no majority would be alive.
+    /// Refuses a change of voters if a majority of the resulting voters is not alive. A change that
+    /// leaves the voters as they are is always accepted.
     fn check_quorum_after_change(&self, conf_change: &ConfChangeV2) -> Result<(), Refusal> {
         let current_voters = &self.members().voters;
         let mut voters: BTreeSet<u64> = current_voters.iter().copied().collect();
@@ -66,7 +70,8 @@ impl<L: LogStore> Core<L> {
             return Ok(());
         }
         let dead_ids: Vec<_> = dead_voters.iter().map(ToString::to_string).collect();
-        // A new leader has not heard from all members yet.
+        // The refusal is temporary, because a newly elected leader may not have heard from all
+        // members yet.
         Err(Refusal::transient(format!(
             "only {alive_count} of {} voters would live, which is no majority; \
              first start member {}, or remove it",
@@ -75,8 +80,9 @@ impl<L: LogStore> Core<L> {
         )))
     }
 
-    /// Finds a learner that was added for `address` and never connected: the
-    /// response to its join request was lost, and it asks again.
+    /// Returns the id of a learner that was added for `address` but has never connected. This
+    /// happens if the response to a master's join request was lost, and the master asks to join
+    /// again.
     fn find_unconnected_learner(&self, address: &str) -> Option<u64> {
         let contacts = &self.members().contacts;
         let (&id, _) = contacts.iter().find(|(_, contact)| contact.address == address)?;
@@ -88,12 +94,14 @@ impl<L: LogStore> Core<L> {
         has_no_entries.then_some(id)
     }
 
-    /// Proposes an encoded change, from this leader or another member.
+    /// Checks an encoded membership change and proposes it to Raft. This runs on the leader, for
+    /// its own changes and for changes that other members have forwarded.
     pub(super) fn propose_change(&mut self, data: &[u8]) -> Result<(), Refusal> {
         let Proposal { origin, seq, change } =
             Proposal::decode(data).map_err(|error| error.to_string())?;
 
-        // A leader does not remove itself. It hands over, and the client asks its successor.
+        // A leader never removes itself. It transfers its leadership instead, and the client
+        // repeats the request with the new leader.
         let removes_leader = match change {
             Change::Remove { id } | Change::Promote { replaces: Some(id), .. } => id == self.member,
             _ => false,
@@ -111,7 +119,8 @@ impl<L: LogStore> Core<L> {
             )));
         }
 
-        // A repeated join first removes the learner of the attempt that failed.
+        // If an earlier attempt to join from this address failed, first remove the learner that the
+        // attempt added.
         if let Change::AddLearner { contact, .. } = &change
             && let Some(id) = self.find_unconnected_learner(&contact.address)
         {
@@ -119,7 +128,7 @@ impl<L: LogStore> Core<L> {
             return Err(Refusal::transient(format!("member {id} never connected and is removed")));
         }
 
-        // The change must be valid, and must leave a majority that is alive.
+        // Check that the change is valid, and that a majority of the voters is alive after it.
         let (change, conf_change): (Change, ConfChangeV2) =
             self.applied.members.plan_change(change)?;
         self.check_quorum_after_change(&conf_change)?;
@@ -133,7 +142,7 @@ impl<L: LogStore> Core<L> {
             .map_err(|dropped| Refusal::transient(dropped.to_string()))
     }
 
-    /// The living voter that can take over soonest.
+    /// Returns the id of the live voter that can take over as the leader soonest, if there is one.
     fn best_successor(&self) -> Option<u64> {
         let mut candidates = self.followers();
         candidates
@@ -148,8 +157,8 @@ impl<L: LogStore> Core<L> {
         candidates.iter().max_by_key(rank).map(|successor| successor.id)
     }
 
-    /// Transfers the leadership, if this member leads and another one can. Returns
-    /// whether a transfer has begun.
+    /// Starts to transfer the leadership, if this member is the leader and another voter can take
+    /// over. Returns whether a transfer has started.
     pub(crate) fn hand_over_leadership(&mut self) -> bool {
         let Some(successor) = self.best_successor() else { return false };
         if !self.node.is_raft_leader() {
@@ -159,7 +168,8 @@ impl<L: LogStore> Core<L> {
         true
     }
 
-    /// Applies a committed change.
+    /// Applies a committed membership change, and adds the responses for the requests that proposed
+    /// it to `answers`.
     pub(super) fn apply_change(
         &mut self,
         entry: &Entry,
@@ -184,8 +194,8 @@ impl<L: LogStore> Core<L> {
         Ok(())
     }
 
-    /// Asks the others whether this member still belongs to the group, whenever
-    /// it has not heard from a leader for a while.
+    /// Asks the other members whether this member still belongs to the group. The query is repeated
+    /// at regular intervals for as long as no message from a leader arrives.
     pub(super) fn query_membership(&mut self) {
         let ticks_without_leader = self.ticks - self.leader_heard_at;
         if self.leadership.is_leader
@@ -199,7 +209,8 @@ impl<L: LogStore> Core<L> {
         self.outbox.extend(queries);
     }
 
-    /// Answers a member that asks whether it still belongs to the group.
+    /// Handles another member's query whether it still belongs to the group. Only a member that was
+    /// removed gets a response.
     pub(super) fn on_membership_query(&mut self, from: u64) {
         let removed = self.members().has_removed(from);
         #[cfg(test)]
@@ -212,9 +223,11 @@ impl<L: LogStore> Core<L> {
         }
     }
 
-    /// Notes that another member has applied the removal of this one.
+    /// Handles the message in which member `from` reports that this member was removed from the
+    /// group.
     pub(super) fn on_removed(&mut self, from: u64, position: Position) {
-        // This member has applied newer entries, in which it still belongs.
+        // Ignore the report if this member has applied the log at least as far as the sender, and
+        // is still in the group.
         if position.index <= self.applied.position.index {
             return;
         }
@@ -222,10 +235,13 @@ impl<L: LogStore> Core<L> {
         self.removed = true;
     }
 
-    /// Whether a message comes from a leader or a candidate to which this sole voter has never
-    /// given a vote. Only it could have done so, and it applies such a change before it takes
-    /// another message. So its store is an earlier copy. Raft cannot see that: the copy has elected
-    /// itself, and has used the terms and indexes of the real log for other entries.
+    /// Returns whether this member believes that it is the only voter, although member `from` acts
+    /// as a leader or a candidate and was never removed.
+    ///
+    /// Only this member could have promoted `from`, and it applies such a change before it handles
+    /// another message. So the message proves that this member's data is an older copy. Raft cannot
+    /// detect this, because the copy has elected itself, and has reused the terms and indexes of
+    /// the real log for different entries.
     pub(super) fn is_from_unknown_voter(&self, from: u64, kind: MessageType) -> bool {
         #[cfg(test)]
         if is_planted(PlantedBug::FollowUnknownVoters) {
@@ -242,7 +258,8 @@ impl<L: LogStore> Core<L> {
         &self.applied.members
     }
 
-    /// The change that this member should make by itself, if any.
+    /// Returns the membership change that this member should propose without a client's request, if
+    /// any. The change publishes the member's new address or name, or promotes a learner.
     fn plan_automatic_change(&self) -> Option<Change> {
         let members = self.members();
         if members.is_joint() || self.leadership.leader.is_none() {
@@ -270,12 +287,13 @@ impl<L: LogStore> Core<L> {
         })
     }
 
-    /// Whether the next tick should propose a change.
+    /// Returns whether this member has an automatic membership change to propose at the next tick.
     pub(super) fn has_automatic_change(&self) -> bool {
         self.plan_automatic_change().is_some()
     }
 
-    /// Proposes the change that this member should make by itself.
+    /// Proposes the next automatic membership change, unless this member has proposed one very
+    /// recently.
     pub(super) fn propose_automatic_change(&mut self) {
         if self
             .own_change_at

@@ -1,33 +1,48 @@
-//! Core of a member: Raft, the state machine and everything between them,
-//! without a clock, a thread, a socket or randomness of its own.
+//! The core of a Raft member: Raft, the state machine, and the logic that connects them.
 //!
-//! Calls report events: [`Core::tick`] (100 ms have passed), [`Core::step`] (a
-//! message has arrived), [`Core::propose`], [`Core::read`], [`Core::change`]
-//! (client requests). They only record them. [`Core::turn`] then does all work
-//! that is possible, and passes messages and answers to [`Effects`], in order.
-//! Log and saved state are behind [`LogStore`] and [`Checkpointer`]. The same
-//! calls with the same seed give the same results.
+//! The hardest bugs of a distributed system depend on timing, and are difficult to reproduce.
+//! Therefore the core has no clock, thread, socket or randomness of its own. The same calls with
+//! the same seed always give the same results, so a test can simulate a whole group.
+//!
+//! The caller uses the core in two phases:
+//!
+//! 1. It reports what has happened. [`Core::tick`] means that 100 ms have passed, and
+//!    [`Core::step`] delivers a message from another member. [`Core::propose`],
+//!    [`Core::request_reads`] and [`Core::propose_membership_change`] deliver the requests of
+//!    clients. These calls only record their input.
+//! 2. It calls [`Core::turn`]. A *turn* does all the work that is possible now, and passes the
+//!    resulting messages and answers to [`Effects`], in order.
+//!
+//! The core reaches the disk only through the traits [`LogStore`] and [`Checkpointer`].
 //!
 //! Invariants:
 //!
-//! - While the member runs, each ticket gets exactly one answer. After `Unavailable` a write may
-//!   still take effect; after any other error it never does. The writes that are open when the
-//!   member ends have an unknown outcome.
-//! - A write is answered only after it is committed, applied and published, so a client reads
-//!   its own writes.
-//! - A proposal is applied at most once, however often it is sent.
-//! - A read is answered only from a state that holds every write acknowledged before it.
-//! - The log is truncated only up to a position that a durable snapshot covers.
+//! - Each request has a *ticket*, and gets exactly one answer while the member runs. After the
+//!   error `Unavailable`, a write may still take effect. After any other error, it never does. If
+//!   the member stops, the outcome of its unanswered writes is unknown.
+//! - A write is answered only after it is committed, applied and published, so that a client can
+//!   read its own writes.
+//! - A proposal is applied at most once, even if it is sent several times.
+//! - A read is answered only from a state that contains every write that was acknowledged before
+//!   the read.
+//! - The log is truncated only up to a position that a snapshot on disk covers.
 //!
-//! `proposals` tracks writes until they are committed, and proposes lost ones
-//! again. `reads` asks Raft whether a read is current. `snapshots` transfers
-//! the state to a member that is too far behind, `log_retention` decides how
-//! much log is kept for slower ones. `membership` changes the group, `rewrite`
-//! replaces the files for a new key. `liveness` notes the peers' signs of life, and
-//! `timing` fits the election time-out to them. `scripts/` shows all of this in transcripts.
+//! | Module | Task |
+//! |---|---|
+//! | `proposals` | tracks writes until they are committed, and proposes lost writes again |
+//! | `reads` | asks Raft when the local state is new enough for a read |
+//! | `ready` | sends and saves what Raft has collected |
+//! | `leadership` | reacts to elections |
+//! | `snapshots` | transfers the state to a member that is too far behind |
+//! | `log_retention` | decides how much of the log is kept for slow members |
+//! | `membership` | adds and removes members |
+//! | `rewrite` | replaces the files after the encryption key has changed |
+//! | `liveness` | records when each peer was last heard |
+//! | `timing` | adapts the election timeout to slow disks and peers |
 //!
-//! An error from a turn is final: the caller drops the core and ends the
-//! process.
+//! The transcripts in `scripts/` show these parts at work.
+//!
+//! An error from a turn is final. The caller must drop the core and exit the process.
 
 mod id_set;
 mod leadership;
@@ -67,9 +82,10 @@ use reads::Reads;
 use snapshots::{IncomingSnapshot, OutgoingSnapshots, ReceivedSnapshot};
 use timing::Timing;
 
+/// The duration of one tick of Raft's clock.
 pub(crate) const TICK: Duration = Duration::from_millis(100);
 
-/// Identifies a request until it is answered.
+/// A number that identifies a client's request until the request is answered.
 pub(crate) type Ticket = u64;
 
 /// A request's ticket, together with the result that the client will receive.
@@ -80,38 +96,41 @@ type Answer = (Ticket, Result<RequestOutcome, StoreError>);
 pub(crate) enum RequestOutcome {
     /// The transaction is durable and applied.
     Committed(Committed),
-    /// The published state holds everything acknowledged before the request.
+    /// The published state now contains every write that was acknowledged before the read.
     Readable,
-    /// The group has changed; id of the member that was added, changed or
+    /// The group's members have changed. Contains the id of the member that was added, changed or
     /// removed.
     Changed(u64),
-    /// No file from before the request is left.
+    /// The store's files were rewritten, and no file from before the request remains.
     Rewritten,
 }
 
-/// Receives the effects of a core, in order.
+/// Connects the core to the outside world. Provides the time, and receives the core's messages and
+/// answers in order.
 pub(crate) trait Effects {
-    /// Monotonic time since some start. It measures the age of history and
-    /// the duration of syncs.
+    /// Returns the monotonic time since an arbitrary start. The core uses it to measure the age of
+    /// events and the duration of disk syncs.
     fn now(&self) -> Duration;
 
-    /// Sends a message, or loses it.
+    /// Sends a message to another member. The message may be lost.
     fn send(&mut self, to: u64, message: PeerMessage);
 
-    /// Answers a request. Each gets one answer.
+    /// Delivers the result of a request to its client. It is called once for each ticket.
     fn answer(&mut self, ticket: Ticket, result: Result<RequestOutcome, StoreError>);
 }
 
+/// The settings and the loaded state from which a [`Core`] is created.
 pub(crate) struct CoreParts<L> {
+    /// The id of this member.
     pub(crate) member: u64,
-    /// Number that no other run of any member has. It distinguishes this run's
-    /// batches from those of earlier runs in the same log.
+    /// A number that identifies this run of the process, and that no other run of any member has.
+    /// It distinguishes this run's batches in the log from the batches of earlier runs.
     pub(crate) run: u64,
-    /// Seed of the election timeouts.
+    /// The seed from which the random part of the election timeout is derived.
     pub(crate) seed: u64,
-    /// The least election time-out.
+    /// The minimum election timeout.
     pub(crate) election_timeout: Duration,
-    /// Ticks until a request without an answer from the group fails.
+    /// The number of ticks after which a request fails if the group has not answered it.
     pub(crate) timeout_ticks: u64,
     /// Address and name of this member, if it has peers.
     pub(crate) contact: Option<Contact>,
@@ -119,15 +138,15 @@ pub(crate) struct CoreParts<L> {
     pub(crate) machine: StateMachine,
     pub(crate) applied: Applied,
     pub(crate) checkpointer: Box<dyn Checkpointer>,
-    /// Bytes of log that a group keeps for slow followers although a saved
-    /// state covers them.
+    /// The number of bytes of the log that are kept for slow followers, although a checkpoint
+    /// already covers them.
     pub(crate) kept_log_bytes: u64,
     pub(crate) cipher: Arc<Cipher>,
     /// The applied state as published to readers and watches.
     pub(crate) shared: Arc<Shared>,
 }
 
-/// A member of the group.
+/// One member of the Raft group, with its log, its data and its unanswered requests.
 pub(crate) struct Core<L: LogStore> {
     /// The id of this member.
     member: u64,
@@ -237,8 +256,9 @@ impl<L: LogStore> Core<L> {
         })
     }
 
-    /// Applies the log, and campaigns if this member is the only voter. On
-    /// return a group of one has a leader and has noted its address.
+    /// Applies the committed part of the log, and starts an election if this member is the only
+    /// voter. When this returns, a group with one member has a leader and has recorded that
+    /// member's address.
     pub(crate) fn start(&mut self, effects: &mut impl Effects) -> Result<(), StoreError> {
         // Apply the log first, because Raft starts no election while a committed membership
         // change is not applied yet.
@@ -257,7 +277,8 @@ impl<L: LogStore> Core<L> {
         self.turn(effects)
     }
 
-    /// Whether the core needs ticks. An idle group of one needs none.
+    /// Returns whether the caller must call [`Core::tick`]. An idle leader without other members
+    /// needs no ticks.
     pub(crate) fn needs_ticks(&self) -> bool {
         let is_idle =
             self.proposals.is_empty() && self.reads.is_empty() && !self.has_automatic_change();
@@ -265,24 +286,27 @@ impl<L: LogStore> Core<L> {
         !(is_lone_leader && is_idle)
     }
 
-    /// Whether the group has no other member, not even a learner.
+    /// Returns whether the group has no other member, not even a learner.
     fn is_only_member(&self) -> bool {
         let members = self.members();
         members.is_single() && members.learners.is_empty()
     }
 
-    /// Notes that a [`TICK`] has passed.
+    /// Advances the core's clock by one [`TICK`].
     pub(crate) fn tick(&mut self) {
-        // Raft sends heartbeats, or starts an election.
+        // Let Raft send heartbeats if this member leads, or start an election if the leader is
+        // silent.
         self.ticks += 1;
         self.node.tick(self.election_timeout());
 
-        // Messages may be lost: repeat them, and fail the requests that have timed out.
+        // Messages may be lost, so send unanswered messages again. Also fail the requests that have
+        // timed out.
         self.retry_proposals();
         self.retry_reads();
         self.retry_snapshot_transfers();
 
-        // Keep the membership current.
+        // Propose a membership change if one is needed, and check that this member has not been
+        // removed.
         self.propose_automatic_change();
         self.query_membership();
 
@@ -291,7 +315,7 @@ impl<L: LogStore> Core<L> {
         self.advance_revision_ages();
     }
 
-    /// Takes a message from another member.
+    /// Records a message from another member.
     pub(crate) fn step(&mut self, from: u64, message: PeerMessage) {
         match message {
             PeerMessage::Raft(message) => self.step_raft(from, *message),
@@ -349,7 +373,8 @@ impl<L: LogStore> Core<L> {
             return Err(damage.clone());
         }
 
-        // Save, replicate and apply. A new leader makes more work, because proposals are resent.
+        // Save, replicate and apply log entries until Raft has no more work. A change of the leader
+        // creates new work, because the open requests are sent again.
         loop {
             while self.node.has_ready() {
                 self.process_ready(effects)?;
@@ -360,7 +385,7 @@ impl<L: LogStore> Core<L> {
             }
         }
 
-        // Send the messages and answers that do not come from Raft.
+        // Send the queued messages and answers, which do not come from Raft itself.
         for (to, message) in self.outbox.drain(..) {
             effects.send(to, message);
         }
@@ -379,7 +404,8 @@ impl<L: LogStore> Core<L> {
 
         // Stop if the group has removed this member.
         if self.removed {
-            // A closed log needs no repair, however often a service starts this member again.
+            // Close the log cleanly, so that it needs no repair if a service manager keeps
+            // restarting this member.
             let _ = self.node.close();
             return Err(StoreError::Removed);
         }
@@ -398,7 +424,7 @@ impl<L: LogStore> Core<L> {
         ready: ReadyOutput,
         effects: &mut impl Effects,
     ) -> Result<(), StoreError> {
-        // A snapshot comes first, because the entries continue from it.
+        // Install a snapshot first, because the committed entries continue from it.
         if let Some(position) = ready.restored {
             self.install_snapshot(position);
         }
@@ -408,7 +434,7 @@ impl<L: LogStore> Core<L> {
             self.apply_committed_entries(&ready.committed, effects)?;
         }
 
-        // Answer the reads whose index is applied now.
+        // Answer the reads for which this member has now applied enough of the log.
         self.reads.record_read_indexes(ready.reads);
         for ticket in self.reads.take_readable(self.applied.position.index) {
             effects.answer(ticket, Ok(RequestOutcome::Readable));
@@ -499,7 +525,9 @@ impl<L: LogStore> Core<L> {
         Ok(())
     }
 
-    /// Publishes the applied state. After a snapshot the history starts over.
+    /// Makes the applied state visible to readers and watches. `events` contains one list for each
+    /// transaction. If `after_snapshot` is set, the history is cleared, because a snapshot skips
+    /// events.
     fn publish_applied_state(
         &mut self,
         events: Vec<Vec<Arc<Event>>>,
@@ -532,7 +560,7 @@ impl<L: LogStore> Core<L> {
         }
     }
 
-    /// Publishes the position of the last entry, committed or not.
+    /// Publishes the index and term of the last log entry, even if that entry is not committed yet.
     fn publish_last_log_position(&self) {
         let log = self.node.log();
         let counters = &self.shared.counters;
@@ -583,11 +611,12 @@ impl<L: LogStore> std::fmt::Debug for Core<L> {
     }
 }
 
-/// Whether only leaders send this kind of message.
+/// Returns whether only a leader sends messages of this type.
 fn is_from_leader(kind: MessageType) -> bool {
     matches!(kind, MessageType::MsgAppend | MessageType::MsgHeartbeat | MessageType::MsgSnapshot)
 }
 
+/// Converts an error of the log into the error with which the store stops.
 fn fatal_log_error(error: LogError) -> StoreError {
     match error {
         LogError::Damaged(_) => StoreError::Damaged(error.to_string()),

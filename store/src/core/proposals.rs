@@ -1,21 +1,26 @@
 //! Tracks proposals until they are committed, and proposes lost ones again.
 //!
-//! Transactions that wait at the same time become one batch, the content of one
-//! log entry. A leader proposes the batch itself. Any other member forwards it
-//! to the leader of the current term, or keeps it until there is one.
+//! A client can send a write to any member, but only the leader can append it to the log. On the
+//! way, a connection may break or the leader may be replaced. The write must then be sent again,
+//! but it must never be applied twice.
 //!
-//! Only the leader of the term that a batch was sent for may propose it, and in
-//! the log all entries of a term precede those of later terms. So once an entry
-//! of a later term is applied and the batch was not among the entries before
-//! it, the batch can never take effect. It is then proposed again in the new
-//! term, unchanged: the client sees a slow write instead of an error. The batch
-//! is in the log at most once at any time.
+//! Transactions that wait at the same time become one *batch*, which is the content of one log
+//! entry. A leader proposes the batch itself. Any other member forwards the batch to the leader of
+//! the current term, or keeps it until there is a leader.
 //!
-//! A batch that is lost within a term (a connection broke) cannot be told from
-//! a slow one. So it is sent again after a while, under the same number, and
-//! the leader proposes no number twice: a leader that forgets its numbers has
-//! lost its term as well. If no answer arrives in time, clients are told that
-//! their write may still take effect.
+//! A batch can be lost in two ways:
+//!
+//! - **The leader changes.** A batch is sent for one term, and only the leader of that term may
+//!   propose it. In the log, all entries of a term come before the entries of later terms. So if an
+//!   entry of a later term is applied and the batch has not appeared yet, the batch can never take
+//!   effect. It is then proposed again in the new term, and the client sees a slow write instead of
+//!   an error. The log never contains the batch twice.
+//! - **A connection breaks within a term.** The sender cannot tell a lost batch from a slow batch.
+//!   So it forwards the batch again after a while, with the same *forward number*. The leader
+//!   remembers these numbers, and proposes each only once. It keeps them only in memory, which is
+//!   safe because a leader that restarts also loses its leadership.
+//!
+//! If no answer arrives in time, the client is told that its write may still take effect.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 
@@ -27,10 +32,11 @@ use crate::messages::peer::{Forward, Payload, PeerMessage};
 use crate::types::StoreError;
 use crate::wire;
 
-/// Maximum bytes of transactions in one log entry.
+/// The maximum total size of the transactions in one log entry. A larger transaction gets an entry
+/// of its own.
 const MAX_BATCH_BYTES: usize = 1 << 20;
 
-/// Maximum bytes of proposals without an answer. Above it new ones are refused.
+/// The maximum total size of the unanswered proposals. Above this limit, new writes are rejected.
 const MAX_PENDING_BYTES: usize = 64 << 20;
 
 /// A batch or a membership change that this member has proposed, and that is not applied yet.

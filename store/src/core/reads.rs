@@ -1,12 +1,14 @@
-//! Linearizable reads, on any member.
+//! Linearizable reads: reads that see every write that was acknowledged before them.
 //!
-//! Raft returns the log index from which on the state is current (a read index
-//! query). Once that index has been applied here, the published state answers
-//! the read. One query is under way at a time and serves all reads that arrived
-//! before it was sent; later ones wait for the next. Raft drops queries
-//! silently while there is no leader, or the leader has not committed in its
-//! term. So a query without an answer is followed by another, each with its own
-//! context.
+//! A member's local state may be behind the leader's state, and even a leader may have been
+//! replaced without knowing it. So before a member answers a read, it sends a *read index query* to
+//! Raft. The response is the log index that the read must see. As soon as this member has applied
+//! that index, its published state can answer the read. This works on any member.
+//!
+//! Usually only one query is in flight. It serves all reads that arrived before it was sent, and
+//! later reads wait for the next query. Raft silently drops a query while there is no leader, or
+//! while the leader has not committed an entry in its term. So if a query gets no response, another
+//! query follows. Each query has a unique *context*, which Raft copies into the response.
 
 use std::collections::VecDeque;
 
@@ -16,21 +18,25 @@ use super::{Core, Ticket};
 use crate::log::LogStore;
 use crate::types::StoreError;
 
-/// Ticks after which an unanswered query is repeated.
+/// The number of ticks after which an unanswered read index query is followed by a new query.
 const QUERY_RETRY_TICKS: u64 = 3;
 
-/// A read, and the tick at which it fails.
+/// A client's read that has not been answered yet.
 #[derive(Debug)]
 struct PendingRead {
     ticket: Ticket,
+    /// The tick at which the read times out.
     deadline: u64,
 }
 
-/// A query under way, with the reads that arrived since the previous one.
+/// A read index query to which Raft has not responded yet.
 #[derive(Debug)]
 struct ReadIndexQuery {
+    /// The unique bytes that identify this query in Raft's response.
     context: Vec<u8>,
+    /// The tick at which the query was sent.
     sent_at: u64,
+    /// The reads that arrived between the previous query and this query.
     reads: Vec<PendingRead>,
 }
 
@@ -72,7 +78,8 @@ impl Reads {
         self.unsent.is_empty() && self.in_flight.is_empty() && self.confirmed.is_empty()
     }
 
-    /// Context of the next query, if one should be sent now.
+    /// Starts a read index query for the unsent reads, if a query is due. Returns the context that
+    /// the caller must pass to Raft, or `None` if no query is due.
     fn start_query_if_due(&mut self, now: u64) -> Option<Vec<u8>> {
         let is_due = match self.in_flight.back() {
             Some(last_query) => now >= last_query.sent_at + QUERY_RETRY_TICKS,
@@ -92,8 +99,8 @@ impl Reads {
         Some(context)
     }
 
-    /// Takes answers from Raft. An answer serves all reads that arrived before
-    /// its query was sent, including those of earlier queries, which may be
+    /// Records Raft's responses to read index queries. A response serves all reads that arrived
+    /// before its query was sent. This includes the reads of earlier queries, which may have been
     /// lost.
     pub(super) fn record_read_indexes(&mut self, responses: Vec<ReadState>) {
         for response in responses {
@@ -107,7 +114,7 @@ impl Reads {
         }
     }
 
-    /// Removes and returns the reads that index `applied_index` satisfies.
+    /// Removes the reads whose read index is at most `applied_index`, and returns their tickets.
     pub(super) fn take_readable(&mut self, applied_index: u64) -> Vec<Ticket> {
         let mut tickets = Vec::new();
         let is_readable = |confirmed: &mut ConfirmedReads| confirmed.read_index <= applied_index;
@@ -117,7 +124,7 @@ impl Reads {
         tickets
     }
 
-    /// Removes and returns the reads that have timed out.
+    /// Removes the reads that have timed out at the tick `now`, and returns their tickets.
     fn take_expired(&mut self, now: u64) -> Vec<Ticket> {
         let mut expired = Vec::new();
         let mut remove_expired = |reads: &mut Vec<PendingRead>| {
@@ -145,7 +152,8 @@ impl Reads {
 }
 
 impl<L: LogStore> Core<L> {
-    /// Requests a state that holds everything acknowledged before.
+    /// Records the reads of clients. Each read is answered as soon as the published state contains
+    /// every write that was acknowledged before the read.
     pub(crate) fn request_reads(&mut self, tickets: Vec<Ticket>) {
         let deadline = self.request_deadline();
         let new_reads = tickets.into_iter().map(|ticket| PendingRead { ticket, deadline });
@@ -153,15 +161,14 @@ impl<L: LogStore> Core<L> {
         self.send_read_index_query();
     }
 
-    /// Sends the next query, if it is due.
+    /// Sends the next read index query to Raft, if a query is due.
     pub(super) fn send_read_index_query(&mut self) {
         if let Some(context) = self.reads.start_query_if_due(self.ticks) {
             self.node.read_index(context);
         }
     }
 
-    /// Repeats unanswered queries. Fails reads that have timed out or have no
-    /// leader to wait for.
+    /// Repeats an unanswered read index query, and fails the reads that have timed out.
     pub(super) fn retry_reads(&mut self) {
         self.send_read_index_query();
 
@@ -230,7 +237,8 @@ mod tests {
         let third = add_read_and_query(&mut reads, 3, 2 * QUERY_RETRY_TICKS);
         reads.record_read_indexes(read_index_response(first, 5));
         assert_eq!(reads.take_readable(5), [1], "the others arrived after that query");
-        // The second answer is lost, the third serves both.
+        // The response to the second query is lost. The response to the third query serves the
+        // reads of both.
         reads.record_read_indexes(read_index_response(third, 5));
         assert_eq!(reads.take_readable(5), [2, 3]);
         reads.record_read_indexes(read_index_response(second, 5));

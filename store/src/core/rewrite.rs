@@ -1,20 +1,23 @@
-//! Replaces all files of a member, so that none holds values under a former encryption key.
+//! Rewrites all files of a member after a key rotation, so that no file contains values that are
+//! encrypted with an old key.
 //!
-//! The checkpointer writes a new snapshot and a new tree. Then the log drops the entries from
-//! before the request, and the files that held them. Later entries stay for slow followers.
+//! First the checkpointer writes a new snapshot and a new state tree. Then the log deletes the
+//! entries from before the request, and the files that contained them. Later entries are kept for
+//! slow followers.
 
 use super::{Core, Effects, RequestOutcome, Ticket, fatal_log_error};
 use crate::log::LogStore;
 use crate::types::StoreError;
 
 impl<L: LogStore> Core<L> {
-    /// Takes a request to rewrite the files.
+    /// Handles a request to rewrite all of this member's files with the current encryption key.
     pub(crate) fn start_file_rewrite(&mut self, ticket: Ticket) {
         self.rewrites.push((ticket, self.applied.position));
         self.checkpointer.request_rewrite();
     }
 
-    /// Erases the old log and answers, once the checkpointer has done its part.
+    /// Completes a rewrite of the member's files, if the checkpointer has finished its part. Erases
+    /// the old log entries, and responds to the waiting requests.
     pub(super) fn finish_rewrite(&mut self, effects: &mut impl Effects) -> Result<(), StoreError> {
         let Some(&(_, position)) = self.rewrites.last() else { return Ok(()) };
         let Some(result) = self.checkpointer.rewrite_result() else { return Ok(()) };

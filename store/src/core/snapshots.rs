@@ -1,22 +1,22 @@
-//! Transfers snapshots to members that need log entries which are compacted
-//! away.
+//! Transfers a snapshot to a follower that needs log entries which the leader has already deleted.
 //!
-//! Raft's snapshot message is an offer: it names a position of the log, with a
-//! summary (count, digest) of the state there. The receiving member pulls the
-//! records in key order, a chunk at a time, and names the last key that it has.
-//! So the transfer has no state that a lost connection could lose, and no
-//! queue. When the records match the summary, the offer is given to Raft, which
-//! decides whether it is still wanted.
+//! Raft's snapshot message is only an *offer*. It specifies a log position and a summary of the
+//! state at that position: the number of entries and their digest. The follower then *pulls* the
+//! records in key order, one chunk at a time. Each pull specifies the last key that the follower
+//! has. So the transfer needs no queue, and a lost connection loses no progress. When the received
+//! records match the summary, the follower passes the offer to Raft, which decides whether the
+//! snapshot is still needed.
 //!
-//! The leader keeps the offered state as a clone of its persistent map, which
-//! costs only what is written meanwhile. It drops the state when the member
-//! follows the log again, or has not pulled for a while; then Raft makes a new
-//! offer.
+//! The leader keeps the offered state as a clone of its immutable map. The clone needs extra memory
+//! only for entries that are written in the meantime. The leader drops the clone when the follower
+//! receives log entries again. It also drops the clone if the follower has not pulled for a while,
+//! and Raft then makes a new offer.
 //!
-//! On a slow link a chunk takes any time, and heartbeats wait behind it in the same stream. So
-//! both sides count only the ticks in which they hear from each other: if heartbeats pass while
-//! the transfer stands still, a message was lost. After a slow chunk they wait for more of
-//! them, because those that were held up behind it prove nothing.
+//! On a slow connection, a chunk can take any amount of time, and heartbeats wait behind it in the
+//! same stream. So both sides count only the ticks in which they hear from each other. If
+//! heartbeats arrive while the transfer makes no progress, a message was lost. After a slow chunk,
+//! both sides wait for more heartbeats, because the heartbeats that were delayed behind the chunk
+//! do not show a loss.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -32,24 +32,29 @@ use crate::state::{Meta, decode_meta};
 use crate::state_machine::{Entries, StateMachine};
 use crate::wire;
 
-/// Bytes of records in one chunk; a chunk has at least one record.
+/// A chunk of a snapshot is complete when its records reach this size. A chunk has at least one
+/// record, however large that record is.
 const CHUNK_BYTES: usize = 256 << 10;
 
-/// Heartbeats without a chunk after which a pull is repeated.
+/// A follower repeats its request for a snapshot chunk if this many heartbeats have arrived without
+/// the chunk.
 const PULL_RETRY_HEARTBEATS: u64 = 4;
 
-/// Answered heartbeats without a pull after which an offer fails.
+/// The leader abandons a snapshot transfer if the follower has responded to this many heartbeats
+/// without requesting a chunk.
 const OFFER_TIMEOUT_HEARTBEATS: u64 = 15;
 
-/// Ticks without a pull or a chunk after which a transfer with a silent peer ends: two minutes.
+/// A snapshot transfer is abandoned if no pull or chunk has arrived for this many ticks (two
+/// minutes), even if the peer sends no heartbeats at all.
 const TRANSFER_TIMEOUT_TICKS: u64 = 1200;
 
-/// The wait for the other side's next pull or chunk.
+/// Measures how long one side of a snapshot transfer has waited for the other side's next pull or
+/// chunk.
 struct TransferWait {
     start_tick: u64,
-    /// Ticks since then in which the other side was heard.
+    /// The number of ticks during this wait in which a message from the other side arrived.
     heartbeats: u64,
-    /// Ticks of the previous wait.
+    /// The duration of the previous wait, in ticks.
     previous_wait_ticks: u64,
 }
 
@@ -63,7 +68,7 @@ impl TransferWait {
     }
 }
 
-/// Snapshots offered to other members, by member.
+/// The snapshots that the leader has offered to its followers, by the follower's id.
 #[derive(Default)]
 pub(super) struct OutgoingSnapshots(BTreeMap<u64, OutgoingSnapshot>);
 
@@ -73,7 +78,7 @@ struct OutgoingSnapshot {
     wait: TransferWait,
 }
 
-/// A snapshot that is being pulled.
+/// A snapshot that this member is receiving from the leader, chunk by chunk.
 pub(super) struct IncomingSnapshot {
     from: u64,
     offer: Message,
@@ -88,7 +93,7 @@ pub(super) struct ReceivedSnapshot {
     pub(super) machine: StateMachine,
 }
 
-/// Log position of an offered snapshot.
+/// Returns the log position of the snapshot that a Raft snapshot message offers.
 pub(super) fn offered_position(message: &Message) -> Position {
     let metadata = message.get_snapshot().get_metadata();
     Position { index: metadata.index, term: metadata.term }
@@ -117,8 +122,8 @@ impl<L: LogStore> Core<L> {
     /// Handles a leader's offer of a snapshot.
     pub(super) fn on_snapshot_offer(&mut self, from: u64, offer: Message) {
         let position = offered_position(&offer);
-        // Raft answers by itself if this member has the entries, or the leader
-        // is deposed.
+        // If this member already has the entries, or the sender is the leader of an old term, no
+        // data is needed. Raft then responds to the offer by itself.
         if position.index <= self.node.commit_index() || offer.term < self.node.term() {
             self.node.step(offer);
             return;
@@ -131,7 +136,8 @@ impl<L: LogStore> Core<L> {
             }
         };
         match &mut self.incoming_snapshot {
-            // The same snapshot, perhaps from another leader: continue.
+            // This snapshot is already being received, perhaps from another leader. Continue the
+            // transfer where it stopped.
             Some(incoming) if incoming.meta == meta => {
                 incoming.from = from;
                 incoming.offer = offer;
@@ -146,7 +152,8 @@ impl<L: LogStore> Core<L> {
         self.pull_next_chunk();
     }
 
-    /// Requests the records after the last one that has arrived.
+    /// Requests the next chunk of the incoming snapshot, which begins after the last key that has
+    /// arrived.
     fn pull_next_chunk(&mut self) {
         let Some(incoming) = &mut self.incoming_snapshot else { return };
         incoming.wait.start_next_wait(self.ticks);
@@ -155,7 +162,8 @@ impl<L: LogStore> Core<L> {
         self.outbox.push((incoming.from, PeerMessage::Pull { position, after }));
     }
 
-    /// Sends the next records to a member that pulls them.
+    /// Responds to a follower's pull with the snapshot's next chunk, which begins after the key
+    /// `after`.
     pub(super) fn on_snapshot_pull(
         &mut self,
         from: u64,
@@ -194,7 +202,8 @@ impl<L: LogStore> Core<L> {
             .push((from, PeerMessage::Chunk { position, after, records, last: is_last_chunk }));
     }
 
-    /// Takes a chunk of records.
+    /// Adds a chunk of records to the incoming snapshot. Then requests the next chunk, or verifies
+    /// the snapshot if this chunk was the last.
     pub(super) fn on_snapshot_chunk(
         &mut self,
         from: u64,
@@ -207,11 +216,11 @@ impl<L: LogStore> Core<L> {
         let last_key = incoming.entries.get_max().map(|(key, _)| key.to_string());
         if incoming.from != from || incoming.meta.applied.position != position || last_key != after
         {
-            // The answer to a repeated pull, or to an older offer.
+            // Ignore a chunk that responds to a repeated pull, or that belongs to an older offer.
             return;
         }
         let Some(records) = records else {
-            // The leader has dropped it and will offer another.
+            // The leader no longer has this snapshot, and will offer a new one.
             self.incoming_snapshot = None;
             return;
         };
@@ -220,7 +229,8 @@ impl<L: LogStore> Core<L> {
                 Ok(entry) => {
                     incoming.entries.insert(entry.key.clone(), Arc::new(entry));
                 }
-                // The checksum has matched, so another attempt would lack the same key.
+                // The record's checksum was valid, so this member lacks the encryption key. Another
+                // transfer would fail in the same way.
                 Err(error @ wire::WireError::Encryption(_)) => {
                     let why = format!("the snapshot of member {from}: {error}");
                     self.damage = Some(crate::StoreError::Damaged(why));
@@ -236,7 +246,8 @@ impl<L: LogStore> Core<L> {
         if is_last_chunk { self.verify_snapshot() } else { self.pull_next_chunk() }
     }
 
-    /// Checks the received records against the summary, and passes the offer to Raft.
+    /// Checks that the received records match the snapshot's summary. If they do, passes the
+    /// leader's offer to Raft.
     fn verify_snapshot(&mut self) {
         let Some(IncomingSnapshot { from, offer, meta, entries, .. }) =
             self.incoming_snapshot.take()
@@ -249,12 +260,12 @@ impl<L: LogStore> Core<L> {
             return;
         }
         self.received_snapshot = Some(ReceivedSnapshot { meta, machine });
-        // Raft installs it, or ignores it if it is outdated.
+        // Raft installs the snapshot, unless the snapshot is outdated by now.
         self.node.step(offer);
     }
 
-    /// Replaces the applied state by the received one, after log and saved
-    /// state.
+    /// Replaces the applied state in memory with the received snapshot. The log and the state on
+    /// disk have already been replaced when this is called.
     pub(super) fn install_snapshot(&mut self, position: Position) {
         let Some(received) = self.received_snapshot.take() else { return };
         tracing::info!(index = position.index, "installed a snapshot");
@@ -266,7 +277,8 @@ impl<L: LogStore> Core<L> {
         self.node.advance_apply(position.index);
     }
 
-    /// Repeats a lost pull, and ends the transfers that the other side has given up.
+    /// Checks the snapshot transfers once per tick. Repeats a pull that seems to be lost, and stops
+    /// the transfers that the other side has abandoned.
     pub(super) fn retry_snapshot_transfers(&mut self) {
         if let Some(mut incoming) = self.incoming_snapshot.take()
             && self.tick_transfer(incoming.from, &mut incoming.wait)
@@ -292,7 +304,8 @@ impl<L: LogStore> Core<L> {
         }
     }
 
-    /// Advances a wait by a tick. Returns false after too long a silence.
+    /// Advances the wait of a snapshot transfer by one tick. Returns false if the transfer has made
+    /// no progress for too long, and must be abandoned.
     fn tick_transfer(&self, peer: u64, wait: &mut TransferWait) -> bool {
         wait.heartbeats += u64::from(self.was_heard_in_last_tick(peer));
         let has_timed_out = self.ticks >= wait.start_tick + TRANSFER_TIMEOUT_TICKS;

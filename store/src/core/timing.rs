@@ -1,55 +1,60 @@
-//! The election time-out, which follows slow disks and links.
+//! Adapts the election timeout to slow disks and slow networks.
 //!
-//! A short time-out replaces a dead leader quickly. But a group whose votes and heartbeats take
-//! longer than that elects no leader, or deposes each one. So the configured time-out is only
-//! the least one, and each member lengthens its own in two ways:
+//! With a short timeout, a dead leader is replaced quickly. But if votes and heartbeats take longer
+//! than the timeout, the group elects no leader, or replaces every new leader. So the configured
+//! timeout is only a minimum, and each member increases its own timeout in two ways:
 //!
-//! - It is three times the longest recent delay: a sync of this member's log, or a silence of a
-//!   peer that turned out to be alive. A dead peer causes no such delay, so one failover does
-//!   not slow down the next.
-//! - It doubles with each election that has failed since the last successful one.
+//! - The timeout is three times the longest recent delay. A delay is the duration of a disk sync of
+//!   this member's log, or the time without messages from a peer that later turned out to be alive.
+//!   A dead peer causes no such delay, so one failover does not slow down the next failover.
+//! - The timeout doubles with each election that has failed since the last successful election.
 //!
-//! Members need not agree on it. Raft's safety depends on no time-out.
+//! The members do not need to use the same timeout, because Raft's safety does not depend on
+//! timeouts.
 
 use std::time::Duration;
 
 use super::TICK;
 
-/// The least election time-out, unless another is configured.
+/// The default for the minimum election timeout.
 pub(crate) const DEFAULT_ELECTION_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Factor between a delay and the time-out that tolerates it.
+/// The election timeout is at least this multiple of the longest recent delay.
 const DELAY_TO_TIMEOUT_FACTOR: u64 = 3;
 
-/// Greatest factor between the time-out and the configured one.
+/// The election timeout never grows beyond this multiple of the configured timeout.
 const MAX_TIMEOUT_FACTOR: u64 = 10;
 
-/// Ticks in which a remembered delay shrinks by one tick.
+/// A remembered delay decays over time. It shrinks by one tick whenever this many ticks have
+/// passed.
 const DELAY_DECAY_TICKS: u64 = 30;
 
-/// Converts a time to ticks, rounded down.
+/// Converts a duration to a number of ticks, rounded down.
 pub(crate) const fn ticks_of(time: Duration) -> u64 {
     (time.as_millis() / TICK.as_millis()) as u64
 }
 
-/// Election time-out in ticks up to which requests keep their configured time-out.
+/// Requests keep their configured timeout while the election timeout is at most this many ticks.
+/// Above that, the request timeout grows in proportion.
 const REQUEST_SCALING_THRESHOLD_TICKS: u64 = 25;
 
-/// The time-out of a request, in any unit, at this election time-out. It grows because a write
-/// through a follower can wait for a dozen slow syncs.
+/// Returns the timeout for a request, in the same unit as `configured`. The result grows with the
+/// election timeout, because a write through a follower can wait for a dozen slow disk syncs.
 pub(crate) fn request_timeout(configured: u64, election_timeout: u64) -> u64 {
     configured.saturating_mul(election_timeout.max(REQUEST_SCALING_THRESHOLD_TICKS))
         / REQUEST_SCALING_THRESHOLD_TICKS
 }
 
-/// One member's election time-out. All numbers are ticks.
+/// The data from which a member computes its election timeout. All times are in ticks.
 #[derive(Debug)]
 pub(super) struct Timing {
     configured_timeout: u64,
-    /// The longest recent delay, and the tick at which it ended.
+    /// The longest recent delay of a disk sync or a peer. `delay_ended_at` is the tick at which
+    /// that delay ended.
     longest_delay: u64,
     delay_ended_at: u64,
-    /// Time in syncs since the last tick, during which no ticks arrive.
+    /// The time spent in disk syncs since the last tick. No ticks arrive during a sync, so this
+    /// time is counted separately.
     ticks_in_syncs: u64,
 }
 
@@ -59,7 +64,8 @@ impl Timing {
         Self { configured_timeout, longest_delay: 0, delay_ended_at: 0, ticks_in_syncs: 0 }
     }
 
-    /// The time-out at tick `now`, after this number of failed elections.
+    /// Returns the election timeout at tick `now`, if `failed_elections` elections have failed in a
+    /// row.
     pub(super) fn timeout(&self, now: u64, failed_elections: u64) -> u64 {
         let timeout_for_delay = DELAY_TO_TIMEOUT_FACTOR * self.decayed_delay(now);
         let base_timeout = self.configured_timeout.max(timeout_for_delay);
@@ -69,9 +75,10 @@ impl Timing {
         (base_timeout << doublings).min(max_timeout)
     }
 
-    /// Notes a delay that has ended at tick `now`.
+    /// Records a delay of a disk sync or a peer. The delay ended at tick `now`.
     pub(super) fn record_delay(&mut self, now: u64, delay: u64) {
-        // A single long pause, such as a suspended machine's, only triples the time-out.
+        // Limit the delay to the current timeout. Then a single long pause, for example of a
+        // suspended machine, can at most triple the timeout.
         let max_delay = MAX_TIMEOUT_FACTOR * self.configured_timeout / DELAY_TO_TIMEOUT_FACTOR;
         let delay = delay.min(self.timeout(now, 0)).min(max_delay);
         if delay > self.decayed_delay(now) {
@@ -80,13 +87,15 @@ impl Timing {
         }
     }
 
-    /// Notes a sync that has ended at tick `now`.
+    /// Records a disk sync that lasted `took` ticks and ended at tick `now`.
     pub(super) fn note_sync(&mut self, now: u64, took: u64) {
         self.record_delay(now, took);
         self.ticks_in_syncs = (self.ticks_in_syncs + took).min(self.timeout(now, 0));
     }
 
-    /// The time that a new tick stands for: itself and the syncs before it, but no suspension.
+    /// Returns the time that has passed since the previous tick, in ticks. That is the time spent
+    /// in disk syncs, but at least one tick. Time during which the machine was suspended does not
+    /// count.
     pub(super) fn take_elapsed(&mut self) -> u64 {
         std::mem::take(&mut self.ticks_in_syncs).max(1)
     }

@@ -1,8 +1,10 @@
-//! Moves the revisions of a stopped group ahead, after all its members went back to copies.
+//! Advances the revision of a stopped group, after all its members were reset to older copies of
+//! their data.
 //!
-//! Clients may have seen revisions that the copies would use again. So every member gets the
-//! same snapshot at a new revision, as after a restore, but the group keeps its members. The
-//! snapshot is made from the log that would win an election, which has all acknowledged writes.
+//! Clients may have seen revisions that the older copies would use again. To prevent that, every
+//! member gets the same snapshot with a new, higher revision. This is similar to a restore from a
+//! backup, but the group keeps its members. The snapshot is made from the log that would win an
+//! election, because that log has all acknowledged writes.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -25,14 +27,15 @@ use crate::state_machine::StateMachine;
 use crate::types::{StoreError, Write};
 use crate::view::{Applied, Snapshot};
 
-/// Gives the closed stores of all members of a group revisions that it has never used. Each comes
-/// with its former encryption keys. After a failure, begin again with new copies.
+/// Moves the stores of all members of a group to a revision that the group has never used. The
+/// stores must be closed. `stores` has each store's configuration and its former encryption keys.
+/// If this function fails, start again with fresh copies of the stores.
 pub fn advance_revisions(stores: &[(StoreConfig, Vec<[u8; 32]>)]) -> Result<(), StoreError> {
     advance_revisions_with(stores, &mut |_| Ok(Vec::new()))
 }
 
-/// Like [`advance_revisions`], and also changes the state. `plan` gets the group's state, and
-/// returns the writes.
+/// Works like [`advance_revisions`], and also changes the stored data. `plan` receives the group's
+/// state, and returns the writes to apply.
 pub fn advance_revisions_with(
     stores: &[(StoreConfig, Vec<[u8; 32]>)],
     plan: &mut dyn FnMut(&Snapshot) -> Result<Vec<Write>, StoreError>,
@@ -40,7 +43,9 @@ pub fn advance_revisions_with(
     let opened = stores.iter().map(|(config, other_keys)| ReplayedStore::open(config, other_keys));
     let mut replayed = opened.collect::<Result<Vec<_>, _>>()?;
 
-    // A store that a restore has left behind, or that still awaits its group, stays as it is.
+    // Use the group of the store with the highest revision. Leave the stores of other groups
+    // unchanged, such as a store from before a restore, or a store that has not received its
+    // group's data yet.
     let group = replayed
         .iter()
         .max_by_key(|store| store.machine.revision())
@@ -52,7 +57,7 @@ pub fn advance_revisions_with(
         return Ok(());
     };
 
-    // Beyond all logs, so that the snapshot replaces each of them.
+    // Place the snapshot after the end of every member's log, so that it replaces all the logs.
     let highest_index = replayed.iter().map(|store| store.position.index).max().unwrap_or(0);
     let index = highest_index.saturating_add(1);
     let position = Position { index, term: most_current.position.term };
@@ -74,7 +79,7 @@ pub fn advance_revisions_with(
     Ok(())
 }
 
-/// A member's store with its whole log applied, committed or not.
+/// A member's store after all entries in its log have been applied, including uncommitted entries.
 struct ReplayedStore<'a> {
     dir: &'a Path,
     cipher: Arc<Cipher>,
@@ -104,7 +109,9 @@ impl<'a> ReplayedStore<'a> {
     }
 }
 
-/// The members after an entry that changes them. A stopped group needs no joint consensus.
+/// Returns the members after the log entry `entry`, or `None` if the entry is not a valid
+/// membership change. The change takes effect in one step, because a stopped group needs no joint
+/// consensus.
 fn members_after_entry(members: &Members, entry: &Entry) -> Option<Members> {
     if entry.get_entry_type() != EntryType::EntryConfChangeV2 {
         return None;

@@ -1,17 +1,19 @@
-//! Backups: the whole state at one revision, in one file.
+//! Writes, verifies and restores backups. A backup is one file with the whole state at one
+//! revision.
 //!
-//! A file has a readable first line, a header, one record per live entry in key
-//! order, and a trailer with the SHA-256 of everything before it. Encrypted
-//! values stay encrypted with the store's key, which is not in the file. The
-//! header has the key's fingerprint, so that a wrong key is detected at once.
+//! The file has a human-readable first line, a header, one record for each live entry in key order,
+//! and a trailer with the SHA-256 of everything before it. Encrypted values stay encrypted with the
+//! store's encryption key, which is not in the file. The header has the key's fingerprint, so that
+//! a wrong key is detected at once.
 //!
-//! [`Backup`] writes the file in pieces from an immutable snapshot, so a backup
-//! of any size blocks no writes and takes little memory. [`inspect`] verifies a
-//! file without the key; [`restore_after`] creates a new group of one from it.
+//! [`Backup`] produces the file in pieces from an immutable snapshot. So a backup of any size
+//! blocks no writes and needs little memory. [`inspect`] verifies a file without the encryption
+//! key. [`restore_after`] creates a new group with a single member from a file.
 //!
-//! A restored store continues at a later revision than any that the old group or an
-//! earlier restore has used; see [`first_revision`]. So clients that have seen those
-//! are told to list again instead of waiting for changes that they believe to have seen.
+//! A restored store continues at a higher revision than the old group or any earlier restore has
+//! used; see [`first_revision_after_recovery`]. A client that resumes a watch from an old revision
+//! is therefore told to list again. Otherwise it would miss changes whose revisions it believes to
+//! have seen already.
 
 use std::fs::File;
 use std::io::{BufReader, ErrorKind, Read};
@@ -39,35 +41,36 @@ use crate::types::{Entry, Key, KeyRange, Revision, StoreError, Txn, Write};
 use crate::view::{Applied, Snapshot};
 use crate::wire::{self, Kind, WireError, put_bytes, put_u64, put_u128};
 
-/// First word of every backup, and the version that this program reads and
-/// writes.
+/// The first word of every backup file. It is followed by the format version, which must be
+/// `FORMAT_VERSION`.
 const MAGIC: &str = "skiff-backup";
 const FORMAT_VERSION: u32 = 1;
 
-/// Maximum length of the first line.
+/// The maximum length of a backup file's first line, in bytes.
 const MAX_FIRST_LINE_BYTES: usize = 64;
 
-/// Minimum size of a piece; the last entry may exceed it.
+/// A backup is produced in pieces. Entries are added to a piece until it has at least this many
+/// bytes.
 const PIECE_BYTES: usize = 64 << 10;
 
-/// Errors of a restore.
+/// The reason why a backup cannot be read or restored.
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {
     /// The file is not a backup.
     #[error("this is not a backup of Skiff")]
     NotABackup,
-    /// Written by a newer program.
+    /// The backup has an unknown format version, so a newer release of Skiff wrote it.
     #[error(
         "this backup has format {0}, this program reads format {FORMAT}: use the program that wrote it"
     )]
     Newer(u32),
-    /// The file is truncated or changed.
+    /// The file is incomplete, or it was modified after it was written.
     #[error("this backup is damaged ({0}): use another one")]
     Damaged(String),
-    /// The backup belongs to another encryption key.
+    /// The backup was encrypted with a key that the caller does not have.
     #[error("this backup was made under another sealing key")]
     Key,
-    /// The target directory has files of a store.
+    /// The target directory already contains the files of a store.
     #[error("{} holds a store already", .0.display())]
     Exists(PathBuf),
     /// The disk failed.
@@ -75,16 +78,16 @@ pub enum BackupError {
     Disk(String),
 }
 
-/// Content of a backup.
+/// A summary of the data in a backup.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Contents {
-    /// Revision of the state.
+    /// The store's revision when the backup was made.
     pub revision: Revision,
-    /// Live keys.
+    /// The number of keys in the backup.
     pub keys: u64,
 }
 
-/// A backup as an iterator over its pieces.
+/// A backup that is being written. It is an iterator that yields the file's bytes piece by piece.
 pub struct Backup {
     snapshot: Snapshot,
     digest: u128,
@@ -96,14 +99,15 @@ pub struct Backup {
 
 enum NextPiece {
     Header,
-    /// Entries from this key on.
+    /// The next piece contains entries, beginning with this key.
     Entries(Key),
     Trailer,
     Finished,
 }
 
 impl Backup {
-    /// A backup of `snapshot`. `recovery` is the key and the data of its recovery entry.
+    /// Prepares a backup of `snapshot`. If `recovery` contains a recovery key and data, the backup
+    /// gets an extra entry with that data, encrypted with that key.
     pub(crate) fn new(
         snapshot: &Snapshot,
         mut digest: u128,
@@ -133,13 +137,14 @@ impl Backup {
         })
     }
 
-    /// Content of the backup.
+    /// Returns the backup's revision and its number of keys.
     pub fn contents(&self) -> Contents {
         let keys = self.snapshot.len() as u64 - u64::from(self.recovery_key_id.is_some());
         Contents { revision: self.snapshot.revision(), keys }
     }
 
-    /// The fingerprint of the recovery key that opens the backup, if any does.
+    /// Returns the fingerprint of the recovery key that opens the backup, or `None` if the backup
+    /// is made without a recovery key.
     pub fn recovery_key_id(&self) -> Option<&str> {
         self.recovery_key_id.as_deref()
     }
@@ -156,7 +161,8 @@ impl Backup {
         piece
     }
 
-    /// Returns entries from `from` on, and the start of the next piece.
+    /// Encodes one piece of the backup, with the entries that begin at the key `from`. Also returns
+    /// where the following piece begins.
     fn encode_entries_from(&self, from: Key) -> Result<(Vec<u8>, NextPiece), EncryptionError> {
         let mut piece = Vec::with_capacity(PIECE_BYTES + (PIECE_BYTES >> 2));
         let remaining_keys = KeyRange { start: from, end: None };
@@ -199,12 +205,13 @@ impl Iterator for Backup {
     }
 }
 
-/// Verifies that a file is complete, without the encryption key.
+/// Verifies that a backup file is complete and undamaged. The encryption key is not needed.
 pub fn inspect(file: &Path) -> Result<Contents, BackupError> {
     plain_entries(file, &mut |_, _| {})
 }
 
-/// Like [`inspect`], and passes the key and the value of each unencrypted entry to `visit`.
+/// Verifies a backup file like [`inspect`], and passes the key and the value of each unencrypted
+/// entry to `visit`.
 pub fn plain_entries(
     file: &Path,
     visit: &mut dyn FnMut(&str, &[u8]),
@@ -220,12 +227,12 @@ pub fn verify(file: &Path, keys: &[[u8; 32]]) -> Result<Contents, BackupError> {
     Ok(Contents { revision: machine.revision(), keys: machine.entries().len() as u64 })
 }
 
-/// Creates a store in `config.dir` from a backup: a new group of one whose revisions
-/// are new, however often the file is restored. `used` is the newest revision that the
-/// caller knows of; it matters if the clock is behind.
+/// Creates a store in `config.dir` from a backup. The store is the only member of a new group. It
+/// uses new revisions each time that the file is restored. `used` is the newest revision that the
+/// caller knows to have been used, which matters only if the clock is behind.
 ///
-/// The directory may be a link or a mount point, and have other files. After an
-/// interruption the store does not open, and the restore can be repeated.
+/// The directory may be a symbolic link or a mount point, and it may contain other files. If the
+/// restore is interrupted, the store refuses to open, and the restore can be repeated.
 pub fn restore_after(
     config: &StoreConfig,
     file: &Path,
@@ -234,8 +241,8 @@ pub fn restore_after(
     restore_with_keys(config, &[], file, used)
 }
 
-/// Like [`restore_after`], for a backup that may be encrypted with one of `other_keys`.
-/// The new store needs only the key of `config`.
+/// Restores a backup like [`restore_after`], but the backup may also be encrypted with one of
+/// `other_keys`. The new store needs only the encryption key in `config`.
 pub fn restore_with_keys(
     config: &StoreConfig,
     other_keys: &[[u8; 32]],
@@ -245,8 +252,9 @@ pub fn restore_with_keys(
     restore_with_writes(config, other_keys, file, used, &mut |_| Ok(Vec::new()))
 }
 
-/// Like [`restore_with_keys`], and changes the state on its way into the new store. `plan` gets
-/// the state in the backup, and returns the writes. No store ever exists without these writes.
+/// Restores a backup like [`restore_with_keys`], and modifies the data before it is written to the
+/// new store. `plan` receives the state in the backup, and returns the writes to apply. So the new
+/// store never exists without these writes.
 pub fn restore_with_writes(
     config: &StoreConfig,
     other_keys: &[[u8; 32]],
@@ -259,8 +267,9 @@ pub fn restore_with_writes(
     restore_at_revision(config, other_keys, file, choose_revision, plan)
 }
 
-/// Like [`restore_after`], but always continues [`REVISION_GAP`] after the backup. So it
-/// suits only clients that have seen no other restore.
+/// Restores a backup like [`restore_after`], but always continues [`REVISION_GAP`] revisions after
+/// the backup. Two restores of one file then use the same revisions, so this is safe only if the
+/// clients have seen no other restore.
 pub fn restore(config: &StoreConfig, file: &Path) -> Result<Contents, BackupError> {
     let choose_revision = |saved: Revision| Revision(saved.0 + REVISION_GAP);
     restore_at_revision(config, &[], file, choose_revision, &mut |_| Ok(Vec::new()))
@@ -286,6 +295,7 @@ fn restore_at_revision(
     let mut machine = load_backup(file, &cipher)?;
     let saved_revision = machine.revision();
     apply_planned_writes(&mut machine, plan).map_err(|error| backup_disk_error(dir, &error))?;
+    // Replace the files. The marker keeps the store from opening until all of them are written.
     std::fs::create_dir_all(dir)
         .and_then(|()| skiff_files::sync_parent(dir))
         .map_err(to_backup_error)?;
@@ -306,12 +316,14 @@ pub(super) fn apply_planned_writes(
     plan: &mut dyn FnMut(&Snapshot) -> Result<Vec<Write>, StoreError>,
 ) -> Result<(), StoreError> {
     let writes = plan(&Snapshot::new(machine.entries().clone(), machine.revision()))?;
-    // The term is not compared, because the transaction has no conditions.
+    // Any Raft term can be passed here, because the transaction has no condition that compares the
+    // term.
     machine.apply_in_term(Txn { writes, ..Txn::default() }, FIRST_POSITION.term).map(drop)
 }
 
-/// Writes the files of a store that has applied one entry and dropped its log
-/// up to there. So the snapshot is required, and its loss is detected.
+/// Writes the files of a restored store. They look as if the store had applied one log entry, and
+/// had then truncated its log. So the store cannot open without its snapshot, and a lost snapshot
+/// is detected.
 fn write_store_files(
     dir: &Path,
     machine: &StateMachine,
@@ -322,7 +334,8 @@ fn write_store_files(
     let snapshot_dir = dir.join("snapshot");
     std::fs::create_dir_all(&snapshot_dir).map_err(|error| to_backup_error(&error))?;
     write_format(dir, cipher).map_err(|error| to_backup_error(&error))?;
-    // Another number, so that members of the old group refuse this one.
+    // The new group gets a new random number, so that members of the old group refuse to talk to
+    // it.
     let members = Members { group: rand::random(), ..Members::with_single_voter(FIRST_MEMBER) };
     let position = Position { index: FIRST_POSITION.index + 1, term: FIRST_POSITION.term };
     let mut log = EngineLog::open(&dir.join("log")).map_err(|error| to_backup_error(&error))?;
@@ -339,7 +352,8 @@ fn write_store_files(
         .map_err(|error| to_backup_error(&error))
 }
 
-/// Like [`plain_entries`], and returns the recovery entry, which is no part of the contents.
+/// Reads a backup like [`plain_entries`], and also returns its recovery entry, if it has one. The
+/// recovery entry is not passed to `visit`, and is not counted as a key.
 pub(super) fn scan_unencrypted_entries(
     file: &Path,
     visit: &mut dyn FnMut(&str, &[u8]),
@@ -411,7 +425,7 @@ impl RecordReader {
         Ok((records, BackupHeader { fingerprint, contents, digest }))
     }
 
-    /// Reads the first line.
+    /// Reads the backup's first line, and checks the magic word and the format version in it.
     fn check_first_line(&mut self) -> Result<(), BackupError> {
         let mut line = Vec::new();
         while line.last() != Some(&b'\n') {
@@ -441,7 +455,7 @@ impl RecordReader {
         Ok(record)
     }
 
-    /// Checks the SHA-256 in the trailer, and that nothing follows it.
+    /// Reads the trailer, and checks that its SHA-256 matches and that the file ends after it.
     fn check_trailer(mut self) -> Result<(), BackupError> {
         let trailer = self.read_without_hashing()?;
         let mut reader = wire::open_frame(Kind::BackupTail, &trailer)?;

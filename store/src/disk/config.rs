@@ -9,43 +9,48 @@ use crate::peers::stream::PeerConfig;
 /// Options for opening a store.
 #[derive(Clone)]
 pub struct StoreConfig {
-    /// Data directory, used by this store only. Created if missing.
+    /// The data directory, which no other store may use. It is created if it does not exist.
     pub dir: PathBuf,
-    /// Key for values marked `encrypted`. A directory opens only with its
-    /// original key, or that of the last [`Store::reencrypt`](crate::Store::reencrypt).
+    /// The key that encrypts the values marked `encrypted`. An existing directory can be opened
+    /// only with its original key, or with the key that the last
+    /// [`Store::reencrypt`](crate::Store::reencrypt) used.
     pub encryption_key: [u8; 32],
-    /// Time for which watches can resume. Default: five minutes.
+    /// The time for which the store keeps past changes, so that watches can resume. The default is
+    /// five minutes.
     pub history_window: Duration,
-    /// Memory for replaced values in the history window; above it the window
-    /// becomes shorter. Default: 64 MiB. At high write rates the window is
-    /// full, and the store then takes more memory than etcd with fewer writes
-    /// in its history. With a smaller window watches could not resume after a
-    /// pause.
+    /// The memory limit for old values in the watch history. If the limit is reached, the history
+    /// covers less time than `history_window`. The default is 64 MiB.
+    ///
+    /// At high write rates the history reaches this limit. The store then needs more memory than an
+    /// etcd that has fewer writes in its history. But with a lower limit, watches could not resume
+    /// after a pause.
     pub history_bytes: usize,
     /// Maximum size of a transaction, keys and values together. Default: 4 MiB.
     pub max_txn_bytes: usize,
-    /// Time-out of commits and linearizable reads. Default: 10 s, and more on slow disks and links.
+    /// The timeout for commits and linearizable reads. The default is 10 s. The store increases the
+    /// timeout if disks or the network are slow.
     pub request_timeout: Duration,
-    /// Bytes of log after which a snapshot is written; more if the state itself
-    /// is larger. Default: 8 MiB.
+    /// A snapshot is written when the log has grown by this many bytes, or by the size of the state
+    /// if that is larger. The default is 8 MiB.
     pub snapshot_log_bytes: u64,
-    /// Bytes of log that members keep before their snapshot. Members that are
-    /// further behind need the snapshot to catch up. Default: 8 MiB.
+    /// The bytes of log that a member keeps for slow followers, although its snapshot already
+    /// includes those entries. A follower that is further behind needs the snapshot to catch up.
+    /// The default is 8 MiB.
     pub kept_log_bytes: u64,
     /// Addresses and TLS settings of this member and its peers. Default: no
     /// peers.
     pub peers: Option<PeerConfig>,
-    /// Id that a group has assigned to this member. A new directory then joins
-    /// that group instead of starting one. Ignored for existing directories.
+    /// The id that an existing group has assigned to this member. If it is set, a new store joins
+    /// that group instead of bootstrapping a new group. A store that already has data ignores it.
     pub joined_as: Option<u64>,
-    /// Recovers from a permanently lost quorum: this member becomes a new group
-    /// of one with its state. Writes that it has not received are lost, and the
-    /// other members must never be started again. Default: false.
+    /// Whether to recover from a permanently lost quorum. If true, this member keeps its data and
+    /// becomes the only member of a new group. Writes that it has not received are lost, and the
+    /// other members must never be started again. The default is false.
     pub force_new_group: bool,
 }
 
 impl StoreConfig {
-    /// Default options for a store in `dir`.
+    /// Returns the default options for a store in `dir`.
     pub fn new(dir: impl Into<PathBuf>, encryption_key: [u8; 32]) -> Self {
         Self {
             dir: dir.into(),
@@ -62,8 +67,8 @@ impl StoreConfig {
         }
     }
 
-    /// Maximum size of the directory while live keys and values take
-    /// `state_bytes`, however often they are written.
+    /// Returns the maximum size of the data directory if the live keys and values take
+    /// `state_bytes`. The limit applies no matter how often the keys are written.
     pub fn disk_bound(&self, state_bytes: u64) -> u64 {
         checkpointer::max_disk_bytes(state_bytes, self.snapshot_log_bytes, self.kept_log_bytes)
     }
@@ -71,7 +76,7 @@ impl StoreConfig {
 
 impl std::fmt::Debug for StoreConfig {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        // The encryption key stays out of logs.
+        // Omit the encryption key, so that it never appears in logs.
         f.debug_struct("StoreConfig").field("dir", &self.dir).finish_non_exhaustive()
     }
 }

@@ -1,17 +1,18 @@
-//! Recovery from a lost quorum: one member starts a new group with its state.
+//! Recovers from a lost quorum: one member starts a new group with the data that it has.
 //!
-//! All entries of its log are applied, committed or not: they include every
-//! acknowledged write that reached this member, and the others cannot be told
-//! apart. Changes of members are ignored. The result is written as a received
-//! snapshot with the new group in it, so that a crash in between leaves either
-//! the old group or the new one.
+//! The member applies all entries in its log, even uncommitted entries. The log includes every
+//! acknowledged write that reached this member, and the member cannot tell which other entries were
+//! never acknowledged. Membership changes in the log are ignored. The result is written like a
+//! snapshot from a leader, with the new group in it. So a crash during the recovery leaves either
+//! the old group or the new group.
 //!
-//! The new group has another number, so a member of the old group that is
-//! started by mistake is ignored.
+//! The new group has a different group number. So if a member of the old group is started by
+//! mistake, its messages are ignored.
 //!
-//! The flag may remain in a systemd unit, or be passed on when a process
-//! restarts in place. So it takes effect once, and again only after a start
-//! without it. Otherwise a restart would drop members that have joined since.
+//! The flag that forces a new group may remain in a systemd unit, or be passed on when a process
+//! restarts in place. So the flag takes effect only once, and works again only after a start
+//! without the flag. Otherwise every restart would remove the members that have joined since the
+//! recovery.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -34,14 +35,14 @@ use crate::types::StoreError;
 use crate::view::Applied;
 use crate::wire;
 
-/// File that exists from the time that the flag took effect until a start
-/// without it.
+/// The name of a marker file which records that a new group was forced. The next start without
+/// `force_new_group` deletes the file.
 const FORCED_FILE: &str = "FORCED";
 
-/// Entries replayed at once.
+/// The number of log entries that are read at once during a replay.
 const REPLAY_PAGE_ENTRIES: u64 = 1024;
 
-/// Starts a new group if `force_new_group` is set and has not taken effect yet.
+/// Starts a new group if `force_new_group` is true, unless the previous start has already done so.
 pub(super) fn force_new_group_once(
     force_new_group: bool,
     dir: &Path,
@@ -86,7 +87,8 @@ fn start_new_group(
     let old = loaded.applied;
     let applied = replay_into_new_group(member, log, cipher, &mut machine, &old, rand::random())?;
     let index = applied.position.index;
-    // The lost members may have been ahead, and clients have seen their revisions.
+    // Skip ahead to unused revisions. The lost members may have had newer revisions, and clients
+    // may have seen them.
     let revision = first_revision_after_recovery(machine.revision(), SystemTime::now());
     let meta = Meta::from_machine(&machine, applied, revision);
     tracing::warn!(member, left = ?old.members.ids(), index, "beginning a new group of one");
@@ -95,8 +97,8 @@ fn start_new_group(
     adopt_received_snapshot(dir, cipher, log)
 }
 
-/// Applies the whole log to `machine`, and returns the state of a group with
-/// `member` alone. `random` gives the group its number.
+/// Applies the whole log to `machine`. Returns the resulting log position, and a list of members
+/// that contains only `member`. The new group's number is derived from `random`.
 pub(crate) fn replay_into_new_group(
     member: u64,
     log: &impl LogStore,
@@ -114,7 +116,7 @@ pub(crate) fn replay_into_new_group(
     }
     replay_log(log, cipher, machine, &mut position, |_| {})?;
     let mut members = Members::with_single_voter(member);
-    // Never the old number.
+    // Add at least 1, so that the new group's number always differs from the old number.
     members.group = old_members.group.wrapping_add(random.max(1).into());
     members.last_id = old_members.last_id.max(old_members.ids().last().copied().unwrap_or(member));
     members.contacts = old_members.contacts.clone();
@@ -122,7 +124,8 @@ pub(crate) fn replay_into_new_group(
     Ok(Applied { position, members: Arc::new(members) })
 }
 
-/// Applies the transactions after `position`, and passes all other entries to `on_other_entry`.
+/// Applies the transactions in all log entries after `position`, and advances `position`. Entries
+/// without transactions, such as membership changes, are passed to `on_other_entry`.
 pub(super) fn replay_log(
     log: &impl LogStore,
     cipher: &Cipher,
@@ -146,8 +149,8 @@ pub(super) fn replay_log(
                 StoreError::Damaged(format!("log entry {}: {error}", entry.index))
             })?;
             for txn in batch.txns {
-                // A refused transaction changes nothing, as in normal
-                // operation.
+                // Ignore the result. As in normal operation, a transaction whose condition fails
+                // changes nothing.
                 let _ = machine.apply_in_term(txn, entry.term);
             }
         }

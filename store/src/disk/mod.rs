@@ -1,25 +1,27 @@
 //! Opens a data directory and restores the store from its files.
 //!
 //! ```text
-//! DIR/FORMAT     version of everything below, fingerprint of the encryption key
-//! DIR/MEMBER     id that the group assigned to this member; the first has none
+//! ```text
+//! DIR/FORMAT     format version of all these files, fingerprint of the encryption key
+//! DIR/MEMBER     id that the group assigned to this member; absent on the first member
 //! DIR/FORCED     exists after `force_new_group` took effect
 //! DIR/RESTORING  exists until a restore is complete
 //! DIR/LOCK       locked while a process uses the directory
-//! DIR/log/       Raft log: everything since the snapshot
-//! DIR/snapshot/  newest snapshot: everything before the log
-//! DIR/state/     state tree: a copy of both, for a fast start
-//! DIR/state.sums checksums of its files while it is not in use
+//! DIR/log/       Raft log: all writes since the snapshot
+//! DIR/snapshot/  newest snapshot: the state before the log begins
+//! DIR/state/     state tree: a copy of the applied state, for a fast start
+//! DIR/state.sums checksums of the tree's files while the tree is not in use
 //! DIR/state.busy exists while the tree is in use
 //! ```
 //!
-//! A start loads the tree if it is undamaged and not older than the snapshot,
-//! otherwise the snapshot, and replays the log after it. A damaged tree is
-//! deleted with a warning. A damaged snapshot matters only if the tree cannot
-//! be used. A damaged log is an error: its content cannot be determined.
+//! At startup, the store loads the state tree if the tree is undamaged and not older than the
+//! snapshot. Otherwise the store loads the snapshot. Then it replays the later log entries.
 //!
-//! `config` has the options. `backup`, `force` and `advance` recover from the loss of a disk or
-//! of a quorum.
+//! A damaged tree is deleted with a warning. A damaged snapshot matters only if the tree cannot be
+//! used. A damaged log is an error, because the writes that it contained are unknown.
+//!
+//! The module `config` defines the options. The modules `backup`, `force` and `advance` recover
+//! from the loss of a disk or of a quorum.
 
 mod config;
 
@@ -48,21 +50,22 @@ use crate::view::Applied;
 use crate::view::history::History;
 pub use config::StoreConfig;
 
-/// Version that this program reads and writes.
+/// The version of the data directory's format that this release of Skiff reads and writes.
 const FORMAT_VERSION: u32 = 1;
 
-/// File that exists until a restore is complete.
+/// The name of a marker file that exists while a restore from a backup is incomplete.
 const RESTORING_FILE: &str = "RESTORING";
 
-/// Attempts to lock the directory, and the pause after each.
+/// The number of attempts to lock the data directory, and the pause after each failed attempt.
 const LOCK_TRIES: u32 = 100;
 const LOCK_PAUSE: Duration = Duration::from_millis(20);
 
-/// Id of the only member of a new group.
+/// The id of the member that bootstraps a new group.
 pub(crate) const FIRST_MEMBER: u64 = 1;
 
-/// Distance between the revisions of a backup and those of the restored store where the
-/// clock does not decide: more than any group writes between a backup and its loss.
+/// A store that is restored from a backup must not reuse revisions. If its first revision is not
+/// taken from the clock, the store skips this many revisions. That is more than any group writes
+/// between a backup and the loss of its data.
 pub const REVISION_GAP: u64 = 1_000_000_000;
 
 /// Opens or creates the store in `config.dir`.
@@ -88,15 +91,17 @@ pub(crate) fn open(
     let member = load_or_save_member_id(dir, config, &log)?;
     let members = match log.initial_members() {
         Some(members) => members,
-        // The whole state comes from the group, beginning with a snapshot.
+        // This member is joining a group. It will receive the whole state from the group, including
+        // the list of members, beginning with a snapshot.
         None if member != FIRST_MEMBER => Members::default(),
         None => {
-            // The random number distinguishes this group from one that was lost
-            // with an earlier content of the directory.
+            // Bootstrap a new group. The random number distinguishes the new group from any group
+            // whose data was in this directory before.
             let group = rand::random::<u64>().max(1);
             let members = Members { group, ..Members::with_single_voter(FIRST_MEMBER) };
             log.initialize(&members).map_err(|error| log_to_store_error(dir, &error))?;
-            // The log has synced its own directory, not its entry in this one.
+            // The log has synced the files inside its own directory. Sync the parent directory too,
+            // so that the log's directory survives a crash.
             File::open(dir)
                 .and_then(|dir| dir.sync_all())
                 .map_err(|error| disk_error(dir, &error))?;
@@ -114,7 +119,7 @@ pub(crate) fn open(
             let tree_content = (loaded.machine.entries().clone(), loaded.machine.revision());
             (loaded, tree_content)
         }
-        // The tree is empty now; the first save writes everything.
+        // The state tree is empty now, so the first save will write all entries to it.
         None => {
             (load_snapshot(&snapshot_dir, &log, members, &cipher)?, (Entries::new(), Revision(0)))
         }
@@ -160,8 +165,9 @@ pub(crate) fn open(
     })
 }
 
-/// Returns the member's id: the first member's, or the one assigned by the
-/// group, which is saved before anything else.
+/// Returns this member's id, from the file `MEMBER` if that file exists. A member that is joining a
+/// group saves its assigned id there before it writes any data. A member without the file is the
+/// first member.
 fn load_or_save_member_id(
     dir: &Path,
     config: &StoreConfig,
@@ -182,14 +188,16 @@ fn load_or_save_member_id(
     }
 }
 
-/// Whether the store in `dir` has an id from a group and has received nothing from it. Such
-/// a member has never had a vote: its state begins with a snapshot.
+/// Returns whether the store in `dir` has been assigned an id by a group, but has not received any
+/// data from the group yet. Such a member has never been a voter, because a new member first
+/// receives a snapshot.
 pub fn awaits_group(dir: &Path) -> bool {
     let snapshots = std::fs::read_dir(dir.join("snapshot"));
     dir.join("MEMBER").exists() && snapshots.is_ok_and(|mut files| files.next().is_none())
 }
 
-/// Gives a closed store a new id if it [awaits its group](awaits_group).
+/// Gives a closed store a new member id, if the store is still [waiting for its group's
+/// data](awaits_group). Otherwise does nothing.
 pub fn renumber(dir: &Path, id: u64) -> Result<(), StoreError> {
     if !awaits_group(dir) {
         return Ok(());
@@ -198,8 +206,9 @@ pub fn renumber(dir: &Path, id: u64) -> Result<(), StoreError> {
     write_durably(&path, format!("{id}\n").as_bytes()).map_err(|error| disk_error(&path, &error))
 }
 
-/// Completes an adoption that a crash interrupted: a snapshot from the leader
-/// is complete, but the log is not replaced yet.
+/// Makes a received snapshot the current state, if one is waiting on disk. That is the case if the
+/// process crashed after it had saved a snapshot from the leader, but before it had replaced the
+/// log and adopted the snapshot.
 fn adopt_received_snapshot(
     dir: &Path,
     cipher: &Arc<Cipher>,
@@ -211,7 +220,8 @@ fn adopt_received_snapshot(
     else {
         return Ok(());
     };
-    // The tree may have the same position and belong to another group.
+    // Delete the state tree. It may belong to another group, even if it has the same log position
+    // as the snapshot.
     let mut tree = TreeState::new(&dir.join("state"), cipher.clone());
     tree.delete_all().map_err(|error| StoreError::Disk(error.to_string()))?;
     if log.truncated_position().index < position.index {
@@ -225,11 +235,13 @@ fn adopt_received_snapshot(
         .map_err(|error| disk_error(snapshot_dir, &error))
 }
 
-/// Locks the directory against other processes for as long as the file is open.
+/// Locks the data directory against other processes. The lock is held for as long as the returned
+/// file is open.
 ///
-/// The lock of a closed store can last a moment longer: a child process has copies of all its
-/// parent's files until it executes its program. The copies hold the locks of the log and the tree
-/// too, which their libraries never release explicitly. So this function waits for them to close.
+/// The lock of a store that was just closed can last a moment longer. The reason is that a new
+/// child process has copies of all its parent's file descriptors until it calls `exec`. Those
+/// copies also hold the locks of the log and the state tree, whose libraries never unlock
+/// explicitly. So this function retries for a while, until the copies are closed.
 fn lock_data_dir(dir: &Path) -> Result<File, StoreError> {
     let path = dir.join("LOCK");
     let file = File::options()
@@ -248,8 +260,9 @@ fn lock_data_dir(dir: &Path) -> Result<File, StoreError> {
     Err(StoreError::Locked(dir.display().to_string()))
 }
 
-/// Writes or checks the format file. It is written before all other files, so a
-/// directory without it holds no store.
+/// Checks the format version and the key fingerprint in the file `DIR/FORMAT`, or writes that file
+/// for a new store. The file is written before all other data, so a directory without it contains
+/// no store.
 fn ensure_format_file(dir: &Path, cipher: &Cipher) -> Result<(), StoreError> {
     let path = dir.join("FORMAT");
     let text = match std::fs::read_to_string(&path) {
@@ -283,17 +296,19 @@ fn ensure_format_file(dir: &Path, cipher: &Cipher) -> Result<(), StoreError> {
     }
 }
 
-/// Writes the format file of a directory that needs only the current key.
+/// Writes the file `DIR/FORMAT` with the id of the current encryption key. Call this only if no
+/// data in the directory needs another key.
 pub(crate) fn write_format(dir: &Path, cipher: &Cipher) -> std::io::Result<()> {
     let text = format!("skiff-store {FORMAT_VERSION} {}\n", cipher.current_key_id());
     write_durably(&dir.join("FORMAT"), text.as_bytes())
 }
 
-/// Loads the state tree if it can be used. Otherwise deletes its content.
+/// Loads the state tree. Returns `None` if the tree is empty, damaged or too old. A damaged or
+/// outdated tree is deleted.
 fn load_tree(tree: &mut TreeState, log: &EngineLog) -> Result<Option<LoadedState>, StoreError> {
     let reason = match tree.load().and_then(state::verify_loaded_state) {
-        // Every applied entry was in the log. If the log now ends before it,
-        // the log is damaged, not the tree.
+        // The tree is usable if the log has no gap after it. If the tree is ahead of the end of the
+        // log, the log is damaged and not the tree, because every applied entry was in the log.
         Ok(Some(loaded)) if loaded.applied.position.index >= log.truncated_position().index => {
             return Ok(Some(loaded));
         }
@@ -310,8 +325,8 @@ fn load_tree(tree: &mut TreeState, log: &EngineLog) -> Result<Option<LoadedState
     Ok(None)
 }
 
-/// Loads the snapshot, or an empty state if the log still reaches back to the
-/// beginning.
+/// Loads the snapshot. If there is no usable snapshot but the log was never truncated, returns an
+/// empty state, from which the whole log is replayed.
 fn load_snapshot(
     dir: &Path,
     log: &EngineLog,
@@ -329,7 +344,7 @@ fn load_snapshot(
                 events: Vec::new(),
             })
         }
-        // A damaged snapshot does not matter while the log is complete.
+        // A missing or damaged snapshot does not matter if the log still has all its entries.
         _ if truncated == beginning => Ok(LoadedState {
             machine: StateMachine::default(),
             applied: Applied { position: beginning, members: Arc::new(members) },
@@ -341,7 +356,8 @@ fn load_snapshot(
             dir.display(),
             truncated.index
         ))),
-        // Another attempt may succeed.
+        // An error from the operating system does not mean that the snapshot is damaged, so a later
+        // attempt may succeed.
         Err(snapshot_file::SnapshotError::Io(error)) if error.raw_os_error().is_some() => {
             Err(disk_error(dir, &error))
         }
@@ -349,11 +365,12 @@ fn load_snapshot(
     }
 }
 
-/// The first revision of a group that replaces a lost one: the microseconds since 1970.
+/// Returns the first revision of a group that replaces a lost group. It is normally the number of
+/// microseconds since 1970. If the clock is behind, it is `known` plus [`REVISION_GAP`].
 ///
-/// Nobody knows how far the lost group got after `known`, but none writes a million
-/// times a second, so none overtakes the clock. The number stays below 2^53, and so is
-/// exact in JavaScript, until the year 2255.
+/// The lost group may have used any number of revisions after `known`. But no group writes a
+/// million times per second, so its revisions never overtake the clock. The number stays below 2^53
+/// until the year 2255, so JavaScript can represent it exactly.
 fn first_revision_after_recovery(known: Revision, now: SystemTime) -> Revision {
     let micros = now.duration_since(UNIX_EPOCH).map_or(0, |time| time.as_micros() as u64);
     if micros > known.0.max(REVISION_GAP) {
@@ -366,7 +383,8 @@ fn first_revision_after_recovery(known: Revision, now: SystemTime) -> Revision {
 impl StoreError {
     /// Whether the store's disk has no space left.
     pub fn is_disk_full(&self) -> bool {
-        // `sled` passes the system's error on as text, and `raft-engine` has a word of its own.
+        // Only the error's text shows the cause. `sled` includes the operating system's message,
+        // and `raft-engine` uses the word "nospace".
         let text = self.to_string();
         text.contains("No space left on device") || text.contains("nospace")
     }

@@ -1,8 +1,12 @@
-//! The recovery entry of a backup: the caller's data, encrypted with a lasting recovery key.
+//! Writes and reads the recovery entry of a backup. That entry contains data from the caller,
+//! encrypted with the long-lived recovery key.
 //!
-//! It is an ordinary unencrypted entry, whose value is the key's fingerprint and a ciphertext.
-//! Only backups have it, but earlier releases restore it like any other entry and copy it into
-//! their own backups. So it counts only if its revision is that of its backup.
+//! For the store, the recovery entry is an ordinary unencrypted entry. Its value consists of the
+//! recovery key's fingerprint and the ciphertext.
+//!
+//! Only backups should have this entry. But earlier releases restore it like any other entry, and
+//! then copy it into their own backups. So a recovery entry is valid only if its revision equals
+//! the revision of the backup.
 
 use std::path::Path;
 
@@ -14,16 +18,19 @@ use crate::types::{Entry, Revision};
 
 pub(super) const ENTRY_KEY: &str = "/~store/recovery";
 
-/// Takes the fingerprint of a backup's encryption key, and returns the recovery key and the data
-/// for that backup, if there are any. It may block.
+/// A callback that supplies the recovery entry of a new backup. It receives the fingerprint of the
+/// backup's encryption key. It returns the recovery key and the data to encrypt with it, or `None`
+/// if there are none. The callback may block.
 pub type RecoverySource = dyn Fn(&str) -> Option<([u8; 32], Vec<u8>)> + Send + Sync;
 
-/// The fingerprint of the recovery key that opens a backup; `None` if it was made without one.
+/// Returns the fingerprint of the recovery key that opens a backup, or `None` if the backup was
+/// made without a recovery key.
 pub fn recovery_key_id(file: &Path) -> Result<Option<String>, BackupError> {
     Ok(read_recovery_entry(file)?.map(|(id, _)| id))
 }
 
-/// Decrypts the recovery data of a backup; `None` if it has none under this key.
+/// Decrypts the recovery data in a backup. Returns `None` if the backup has no recovery data, or if
+/// the data was encrypted with a different key.
 pub fn recovery_data(file: &Path, key: &[u8; 32]) -> Result<Option<Bytes>, BackupError> {
     let cipher = Cipher::new(key).map_err(|_| BackupError::Key)?;
     let Some((key_id, encrypted)) = read_recovery_entry(file)? else { return Ok(None) };
@@ -36,7 +43,8 @@ pub fn recovery_data(file: &Path, key: &[u8; 32]) -> Result<Option<Bytes>, Backu
     }
 }
 
-/// The entry for a backup at `revision`.
+/// Creates the recovery entry for a backup at `revision`, by encrypting `data` with the recovery
+/// key `key`.
 pub(super) fn new_recovery_entry(
     key: &[u8; 32],
     data: &[u8],
@@ -54,7 +62,8 @@ pub(super) fn new_recovery_entry(
     })
 }
 
-/// The fingerprint and the ciphertext.
+/// Returns the recovery key's fingerprint and the ciphertext from a backup's recovery entry, or
+/// `None` if the backup has no valid recovery entry.
 fn read_recovery_entry(file: &Path) -> Result<Option<(String, Vec<u8>)>, BackupError> {
     let (contents, entry) = scan_unencrypted_entries(file, &mut |_, _| {})?;
     let entry = entry.filter(|entry| entry.modified == contents.revision);
@@ -75,7 +84,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let store = Store::memory().await.unwrap();
         let file = dir.path().join("backup");
-        // An earlier release has restored the entry.
+        // Simulate an earlier release, which restored a backup's recovery entry into the store.
         let bytes = new_recovery_entry(&[9; 32], b"stale", Revision(1)).unwrap().value;
         for (key, encrypted) in [("a", true), (ENTRY_KEY, false)] {
             let draft = Draft { bytes: bytes.clone(), revision_at: None, encrypted };

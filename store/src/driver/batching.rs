@@ -1,8 +1,10 @@
-//! Lets batches grow while the CPUs are busy.
+//! Changes the Linux scheduling policy of the driver's thread, so that batches grow while the CPUs
+//! are busy.
 //!
-//! Linux lets a waking thread preempt others. The driver would preempt those that prepare the
-//! next writes, and sync the log for every two or three writes. Under `SCHED_BATCH` it waits
-//! for its turn instead, and a free CPU still runs it at once.
+//! Normally, Linux lets a thread that wakes up preempt other threads. The driver would then preempt
+//! the threads that prepare the next writes, and would sync the log after every two or three
+//! writes. With the policy `SCHED_BATCH`, the driver waits for a CPU instead, so more writes
+//! collect in its queue. If a CPU is free, the driver still runs immediately.
 
 /// The driver switches to `SCHED_BATCH` after a round with at least this many transactions.
 const MIN_TXNS_TO_ENABLE: usize = 4;
@@ -10,14 +12,15 @@ const MIN_TXNS_TO_ENABLE: usize = 4;
 /// The driver keeps `SCHED_BATCH` while each round has at least this many transactions.
 const MIN_TXNS_TO_KEEP: usize = 2;
 
-/// The scheduling policy of the calling thread.
+/// Switches the calling thread between the normal scheduling policy and `SCHED_BATCH`.
 #[derive(Default)]
 pub(crate) struct BatchScheduling {
     is_enabled: bool,
 }
 
 impl BatchScheduling {
-    /// Follows the size of a round. A lone client does not wait for other programs.
+    /// Chooses the scheduling policy from the number of transactions in a round. A single client
+    /// gets the normal policy, so that its writes do not wait for other processes.
     pub(crate) fn adapt_to_round(&mut self, transactions: usize) {
         let threshold = if self.is_enabled { MIN_TXNS_TO_KEEP } else { MIN_TXNS_TO_ENABLE };
         let should_enable = transactions >= threshold;
@@ -31,10 +34,10 @@ impl BatchScheduling {
         } else {
             (libc::SCHED_BATCH, libc::SCHED_OTHER)
         };
-        // SAFETY: the parameters are plain numbers, for which zero is valid. A failure
-        // changes nothing.
+        // SAFETY: `sched_param` contains only integers, so a zeroed value is valid. If a call
+        // fails, the policy does not change.
         unsafe {
-            // Any other policy is the administrator's choice.
+            // If the thread has any other policy, an administrator has chosen it, so keep it.
             if libc::sched_getscheduler(0) == from {
                 libc::sched_setscheduler(0, to, &std::mem::zeroed());
             }
@@ -51,7 +54,7 @@ mod tests {
         let mut batching = BatchScheduling::default();
         let policies = [3, 4, 2, 1, 2].map(|transactions| {
             batching.adapt_to_round(transactions);
-            // SAFETY: takes no pointer.
+            // SAFETY: `sched_getscheduler` takes no pointer.
             unsafe { libc::sched_getscheduler(0) == libc::SCHED_BATCH }
         });
         assert_eq!(policies, [false, true, true, false, false]);

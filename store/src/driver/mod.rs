@@ -1,22 +1,25 @@
-//! Driver: the only thread that writes to the store.
+//! The driver: the only thread that writes to the store.
 //!
-//! It takes all waiting requests from the queue, passes them to the [`Core`],
-//! and runs a turn of the core: one log entry for all transactions, one
-//! `fdatasync`, then applying, publishing and answering. A single client never
-//! waits for a batch to fill; under load the next batch collects while the disk
-//! is busy with the last one (group commit).
+//! A write is safe only after the disk has synced it, and a sync is slow. If each write had its own
+//! sync, the store could handle only a few writes at a time. So the driver works in *rounds*. In
+//! each round, it takes all waiting requests from a queue, and passes them to the [`Core`]. Then it
+//! runs one turn of the core, which saves all transactions in one log entry with one `fdatasync`,
+//! applies and publishes them, and answers the clients.
 //!
-//! Only this thread touches the core and the log, so neither needs a lock, and writes have one
-//! order. Input reaches it only through the queue.
+//! The driver never waits for a batch to fill, so a single client is served immediately. Under
+//! load, the next batch collects in the queue while the disk is busy with the previous batch. This
+//! technique is called *group commit*.
 //!
-//! It is a plain thread because it waits for the disk, which would block other
-//! tasks of an asynchronous worker. A group of one sleeps without a timer while
-//! the queue is empty; a member of a larger group wakes for its ticks.
+//! Only this thread uses the core and the log, and all its input comes through the queue. So
+//! neither needs a lock, and all writes have one order.
+//!
+//! The driver is an ordinary thread, because waiting for the disk would block the other tasks of an
+//! asynchronous worker. In a group with one member, the driver sleeps without a timer while the
+//! queue is empty. In a larger group, it also wakes for each tick.
 //!
 //! Every error here is permanent. The driver then stops, all requests fail with
-//! [`StoreError::Disk`], and [`Store::failed`](crate::Store::failed) returns,
-//! so that the process ends instead of serving from a store that cannot save
-//! anything.
+//! [`StoreError::Disk`], and [`Store::failed`](crate::Store::failed) returns. The process then
+//! exits, instead of serving from a store that cannot save anything.
 
 mod batching;
 mod parts;
@@ -40,18 +43,19 @@ use crate::view::{Shared, Snapshot};
 use batching::BatchScheduling;
 pub(crate) use parts::{DriverParts, StartCheckpointer};
 
-/// Maximum requests in one round.
+/// The maximum number of requests that the driver takes from its queue in one round.
 const MAX_ROUND_REQUESTS: usize = 4096;
 
 /// The total size of transactions at which the driver stops adding requests to a round.
 const MAX_ROUND_BYTES: usize = 16 << 20;
 
-/// Runs the core of a store.
+/// Feeds requests and ticks to the core, and passes the core's answers back to the clients.
 pub(crate) struct Driver<L: LogStore> {
     core: Core<L>,
     effects: ProcessEffects,
+    /// The ticket that was given to the latest request.
     last_ticket: Ticket,
-    /// The members as last passed to the transport.
+    /// The list of members that the transport was last told about.
     members: Arc<Members>,
 }
 
@@ -66,12 +70,14 @@ pub(crate) struct DriverExit {
 /// Connects the core to the real clock, the real network and the waiting clients.
 struct ProcessEffects {
     started: Instant,
+    /// The clients that wait for an answer, by the ticket of their request.
     waiting_clients: HashMap<Ticket, WaitingClient>,
     shared: Arc<Shared>,
     transport: Arc<dyn Transport>,
 }
 
-/// A client that waits for an answer.
+/// The reply channel of a client that waits for an answer. There is one variant for each kind of
+/// request.
 enum WaitingClient {
     Commit(Reply<Committed>),
     Read(Reply<Snapshot>),
@@ -143,13 +149,15 @@ struct RequestRound {
 }
 
 impl RequestRound {
+    /// Returns whether the round must take no more requests.
     fn is_full(&self) -> bool {
         self.close_reply.is_some()
             || self.request_count >= MAX_ROUND_REQUESTS
             || self.txn_bytes >= MAX_ROUND_BYTES
     }
 
-    /// Reports the round's size to the allocator and to the thread's scheduling.
+    /// Reports the round's size to the memory allocator, and to the code that chooses the thread's
+    /// scheduling policy.
     fn record_load(&self, scheduling: &mut BatchScheduling) {
         skiff_malloc::record_work(self.txn_bytes);
 
@@ -175,19 +183,19 @@ impl<L: LogStore> Driver<L> {
         Self { core, effects, last_ticket: 0, members }
     }
 
-    /// Applies the log. A group of one has a leader on return.
+    /// Applies the committed part of the log. When this returns, a group with one member has a
+    /// leader.
     pub(crate) fn start(&mut self) -> Result<(), StoreError> {
         self.core.start(&mut self.effects)
     }
 
-    /// The peer that has shown this store to be an earlier copy.
+    /// Returns the id of the peer whose message has proved that this store is an outdated copy, if
+    /// there is such a peer.
     pub(crate) fn outdated_by(&self) -> Option<u64> {
         self.core.outdated_by
     }
 
-    /// Serves requests until it is asked to close or all handles are dropped.
-    /// Returns the result, and the reply channel of the close request, to be
-    /// answered once this driver is dropped and every file is closed.
+    /// Serves requests until the store is closed, all its handles are dropped, or an error occurs.
     pub(crate) fn run(
         &mut self,
         requests: &mut mpsc::Receiver<Request>,
@@ -230,8 +238,9 @@ impl<L: LogStore> Driver<L> {
         }
     }
 
-    /// The requests of the next round, which is empty if `tick_due` comes first. `None` once all
-    /// handles are dropped.
+    /// Waits for a request, and returns it together with the other queued requests. The round may
+    /// be empty if `tick_due` is reached first. Returns `None` if all handles of the store were
+    /// dropped.
     fn collect_round(
         &mut self,
         requests: &mut mpsc::Receiver<Request>,
@@ -259,6 +268,8 @@ impl<L: LogStore> Driver<L> {
         Some(round)
     }
 
+    /// Adds a write, a read or a close request to `round`. Passes any other request directly to the
+    /// core.
     fn accept_request(&mut self, request: Request, round: &mut RequestRound) {
         round.request_count += 1;
         match request {
@@ -285,11 +296,13 @@ impl<L: LogStore> Driver<L> {
                 let ticket = self.issue_ticket(WaitingClient::Rewrite(reply));
                 self.core.start_file_rewrite(ticket);
             }
+            // This request only wakes the driver, so that it runs a turn.
             Request::Wake => {}
             Request::Close { reply } => round.close_reply = Some(reply),
         }
     }
 
+    /// Returns a new ticket, and remembers the client that waits for the ticket's answer.
     fn issue_ticket(&mut self, client: WaitingClient) -> Ticket {
         self.last_ticket += 1;
         self.effects.waiting_clients.insert(self.last_ticket, client);

@@ -1,4 +1,5 @@
-//! State and files from which a driver starts. `disk` loads them from a data directory.
+//! The loaded state and the open files from which a driver starts. The module `disk` loads them
+//! from a data directory.
 
 use std::fs::File;
 use std::sync::Arc;
@@ -12,20 +13,24 @@ use crate::types::StoreError;
 use crate::view::history::History;
 use crate::view::{Applied, Shared};
 
+/// Everything that a driver needs from a data directory, or from its replacement in memory.
 pub(crate) struct DriverParts<L> {
+    /// The id of this member.
     pub(crate) member: u64,
     pub(crate) log: L,
     pub(crate) machine: StateMachine,
     pub(crate) applied: Applied,
     pub(crate) history: History,
     pub(crate) checkpointer: StartCheckpointer,
-    /// See [`StoreConfig::kept_log_bytes`](crate::StoreConfig::kept_log_bytes).
+    /// The number of bytes of the log that are kept for slow followers. See
+    /// [`StoreConfig::kept_log_bytes`](crate::StoreConfig::kept_log_bytes).
     pub(crate) kept_log_bytes: u64,
-    /// Lock on the directory, released after all files are closed.
+    /// The lock on the store's directory. It is released after all files are closed.
     pub(crate) lock: Option<File>,
 }
 
-/// Starts the checkpointer once the shared state exists.
+/// A function that starts the checkpointer. It is called later, because the checkpointer needs the
+/// shared state and the driver's queue.
 pub(crate) type StartCheckpointer = Box<
     dyn FnOnce(Arc<Shared>, mpsc::WeakSender<Request>) -> Result<Box<dyn Checkpointer>, StoreError>
         + Send,

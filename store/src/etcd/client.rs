@@ -1,4 +1,5 @@
-//! Names of keys in etcd, and calls that all parts of this module use.
+//! A small client for etcd. It converts between the store's keys and etcd's keys, and has the calls
+//! that the other modules for etcd share.
 
 use std::sync::Arc;
 
@@ -6,7 +7,7 @@ use super::grpc::{CallError, Channel};
 use super::proto::{self, RangeRequest, RangeResponse, TXN, TxnRequest, TxnResponse};
 use crate::types::{Revision, StoreError};
 
-/// A channel to etcd, and the prefix of all keys.
+/// A connection to etcd, together with the prefix that all of Skiff's keys have in etcd.
 #[derive(Clone)]
 pub(super) struct Client {
     pub(super) channel: Arc<Channel>,
@@ -14,23 +15,25 @@ pub(super) struct Client {
 }
 
 impl Client {
-    /// Returns the name in etcd of a key of the store.
+    /// Returns the etcd key under which the store's key `key` is saved.
     pub(super) fn etcd_key(&self, key: &str) -> Vec<u8> {
         format!("{}/{key}", self.prefix).into_bytes()
     }
 
-    /// Returns the key of the store for a name in etcd, if it belongs to one.
+    /// Returns the store's key that is saved under `etcd_key`, or `None` if that etcd key is not
+    /// one of the store's keys.
     pub(super) fn store_key<'a>(&self, etcd_key: &'a [u8]) -> Option<&'a str> {
         let key = etcd_key.strip_prefix(self.prefix.as_bytes())?.strip_prefix(b"/")?;
         std::str::from_utf8(key).ok()
     }
 
-    /// Returns the name of metadata beside the keys.
+    /// Returns the etcd key for a piece of the store's metadata, such as `/skiff.leader`. These
+    /// keys are outside the range of the store's ordinary keys.
     pub(super) fn metadata_key(&self, name: &str) -> Vec<u8> {
         format!("{}.{name}", self.prefix).into_bytes()
     }
 
-    /// Reads keys.
+    /// Reads one key or a range of keys from etcd.
     pub(super) async fn range(&self, request: &RangeRequest) -> Result<RangeResponse, CallError> {
         self.channel.call(proto::RANGE, request).await
     }
@@ -42,22 +45,24 @@ impl Client {
 
     /// Requests etcd's newest revision, confirmed by its quorum.
     pub(super) async fn newest_revision(&self) -> Result<Revision, CallError> {
-        // Any key would do; this one never exists.
+        // Only the revision in the response's header is needed, so read a key that never exists.
         let request = RangeRequest { key: self.metadata_key("newest"), ..RangeRequest::default() };
         response_revision(self.range(&request).await?.header)
     }
 }
 
-/// Revision of an answer from etcd.
+/// Returns the revision in the header of a response from etcd.
 pub(super) fn response_revision(header: Option<proto::Header>) -> Result<Revision, CallError> {
     header
         .map(|header| Revision(header.revision as u64))
         .ok_or_else(|| CallError::Failed("an answer without a header".into()))
 }
 
-// etcd's refusals have only a text, and `StoreError` is released and cannot gain variants.
+// These methods inspect the error's text, because etcd's refusals differ only in their text.
+// `StoreError` is a released public type, so it cannot get new variants for them.
 impl StoreError {
-    /// Whether etcd refused the request. The text is then etcd's own, and clients may see it.
+    /// Returns whether etcd refused the request. If so, the error contains etcd's own message,
+    /// which may be shown to clients.
     pub fn is_refused_by_etcd(&self) -> bool {
         matches!(self, Self::Invalid(why) if why.starts_with("etcdserver: "))
     }

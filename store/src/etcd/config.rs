@@ -11,23 +11,23 @@ use crate::types::StoreError;
 /// Options for opening a store on etcd.
 #[derive(Clone)]
 pub struct EtcdConfig {
-    /// `HOST:PORT` of the members of one etcd cluster, tried in turn.
+    /// The `HOST:PORT` of each member of the etcd cluster. The store tries them one after another.
     pub endpoints: Vec<String>,
     /// TLS settings. Default: no TLS.
     pub tls: Option<EtcdTls>,
     /// Prefix of all keys. Default: `/skiff`.
     pub prefix: String,
-    /// Key for values marked `encrypted`; the same for all masters.
+    /// The key that encrypts the values marked `encrypted`. All masters must use the same key.
     pub encryption_key: [u8; 32],
-    /// Time for which watches can resume and etcd keeps its history. Default:
-    /// five minutes.
+    /// The time for which the store and etcd keep past changes, so that watches can resume. The
+    /// default is five minutes.
     pub history_window: Duration,
-    /// Memory for replaced values in the history window. Default: 64 MiB.
+    /// The memory limit for old values in the watch history. The default is 64 MiB.
     pub history_bytes: usize,
     /// Maximum size of a transaction, keys and values together. Default: 1.5
     /// MB, the limit of etcd.
     pub max_txn_bytes: usize,
-    /// Time-out of commits and linearizable reads. Default: 10 s.
+    /// The timeout for commits and linearizable reads. The default is 10 s.
     pub request_timeout: Duration,
 }
 
@@ -41,7 +41,7 @@ pub struct EtcdTls {
 }
 
 impl EtcdConfig {
-    /// Default options for these endpoints.
+    /// Returns the default options for the etcd cluster at `endpoints`.
     pub fn new(endpoints: Vec<String>, encryption_key: [u8; 32]) -> Self {
         Self {
             endpoints,
@@ -58,7 +58,7 @@ impl EtcdConfig {
 
 impl std::fmt::Debug for EtcdConfig {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        // Keys stay out of logs.
+        // Omit the encryption key and the TLS key, so that they never appear in logs.
         f.debug_struct("EtcdConfig")
             .field("endpoints", &self.endpoints)
             .field("prefix", &self.prefix)

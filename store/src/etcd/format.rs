@@ -7,10 +7,11 @@ use super::proto::{
 use crate::encryption::Cipher;
 use crate::types::StoreError;
 
-/// Version of the data in etcd that this program reads and writes.
+/// The format version of the data in etcd that this release of Skiff reads and writes.
 const FORMAT_VERSION: u32 = 1;
 
-/// Checks the format. With `reserve`, writes it to an empty etcd.
+/// Checks that the data in etcd has the expected format version and a known encryption key. If etcd
+/// has no format key yet and `reserve` is true, writes that key.
 pub(super) async fn check_format(
     client: &Client,
     cipher: &Cipher,
@@ -43,7 +44,8 @@ pub(super) async fn check_format(
         });
     let stored_format =
         format_kv.map_or(String::new(), |kv| String::from_utf8_lossy(&kv.value).into_owned());
-    // During a rotation etcd still names the former key.
+    // During a key rotation, the format key still has the id of the old encryption key. So accept
+    // any key that the cipher has.
     let known_key_id = stored_format.rsplit(' ').next().filter(|id| cipher.has_key_id(id));
     compare_format(
         &stored_format,
@@ -52,7 +54,8 @@ pub(super) async fn check_format(
     )
 }
 
-/// Records that all values need only the current key.
+/// Writes the current encryption key's id to etcd's format key. This records that no value needs an
+/// older key any more.
 pub(super) async fn write_format(client: &Client, cipher: &Cipher) -> Result<(), StoreError> {
     let success = vec![put_format_op(client, cipher)];
     client.txn(&TxnRequest { success, ..TxnRequest::default() }).await?;
@@ -73,7 +76,8 @@ fn format_key_value(key_id: &str) -> String {
     format!("skiff-store {FORMAT_VERSION} {key_id}")
 }
 
-/// Compares the format in etcd with the expected one.
+/// Compares the format string in etcd with the expected string, and returns an error that explains
+/// any difference.
 fn compare_format(stored: &str, expected: &str, prefix: &str) -> Result<(), StoreError> {
     let fields: Vec<_> = stored.split(' ').collect();
     match fields[..] {

@@ -1,8 +1,8 @@
-//! gRPC channel to an etcd cluster: one HTTP/2 connection to one of its members.
+//! A gRPC channel to an etcd cluster. It has one HTTP/2 connection to one of etcd's members.
 //!
-//! The endpoints of an etcd cluster are tried in turn: after a connection
-//! breaks or its member fails, the next call connects to the next endpoint. A request that
-//! may have reached a server is never sent twice.
+//! The channel tries the cluster's endpoints one after another. If a connection breaks or its
+//! member fails, the next call connects to the next endpoint. A request that may have reached a
+//! server is never sent twice.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,24 +15,25 @@ use tokio::net::TcpStream;
 use tokio::sync::{Mutex, Notify};
 use tokio::time::Instant;
 
-/// Interval and time-out of keep-alive pings. Without them a watch would wait
+/// The interval and the timeout of HTTP/2 keep-alive pings. Without pings, a watch would wait
 /// forever for a dead server.
 const PING_INTERVAL: Duration = Duration::from_secs(5);
 const PING_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Time-out for a connection to one endpoint, before the next one is tried.
+/// The time allowed for connecting to one endpoint. After it, the next endpoint is tried.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Time-out for the first answer of a member, before the next one is tried.
+/// The time allowed for an etcd member's first response. After it, the next member is tried.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Status codes that every member would answer. A full database gives `ResourceExhausted`.
+/// The gRPC status codes with which etcd refuses a request. Every etcd member would respond in the
+/// same way. `ResourceExhausted` means that the database is full.
 const REFUSAL_CODES: [Code; 4] =
     [Code::InvalidArgument, Code::PermissionDenied, Code::ResourceExhausted, Code::Unauthenticated];
 
 #[derive(Debug, Clone, thiserror::Error)]
 pub(super) enum CallError {
-    /// etcd refused the request, which had no effect.
+    /// etcd refused the request, so the request had no effect.
     #[error("etcd refuses: {0}")]
     Refused(String),
     /// The call failed, or its outcome is unknown.
@@ -65,12 +66,13 @@ impl From<grpc::Error> for CallError {
     }
 }
 
-/// Endpoints of a cluster, and the connection to one of them.
+/// A channel to an etcd cluster. It knows all endpoints, and is connected to at most one of them.
 pub(super) struct Channel {
     endpoints: Vec<String>,
     tls: Option<Arc<rustls::ClientConfig>>,
     state: Mutex<ChannelState>,
-    /// Tells streams that calls have left their member.
+    /// Notifies open streams when the channel has abandoned their etcd member, so that they
+    /// reconnect too.
     pub(super) endpoint_changed: Notify,
 }
 
@@ -94,7 +96,7 @@ impl Channel {
         Self { endpoints, tls, state: Mutex::default(), endpoint_changed: Notify::new() }
     }
 
-    /// Sends a request and returns its answer.
+    /// Sends a request to etcd and returns the response.
     pub(super) async fn call<A: Message + Default>(
         &self,
         method: &'static str,
@@ -105,21 +107,21 @@ impl Channel {
         responses.single().await?.ok_or_else(|| call_failed("an answer without a message"))
     }
 
-    /// Sends a request and returns a stream of answers.
+    /// Sends a request to etcd and returns the stream of responses.
     pub(super) async fn open_stream(
         &self,
         method: &'static str,
         request: &impl Message,
     ) -> Result<Answers, CallError> {
         let mut request = Request::new(request.encode_to_vec());
-        // With this header a member without a leader ends the stream after some
-        // election timeouts. Otherwise the stream would stay open without
-        // events.
+        // This header tells an etcd member to close the stream if the member has had no leader for
+        // several election timeouts. Otherwise the stream would stay open, but deliver no events.
         request.metadata_mut().insert("hasleader", grpc::MetadataValue::from_static("true"));
         Ok(self.ensure_connection().await?.client.call_and_keep_open(method, request).await?)
     }
 
-    /// Returns the current connection, or a new one if it is broken.
+    /// Returns the current connection. If there is no working connection, connects to the next
+    /// endpoint that is reachable.
     async fn ensure_connection(&self) -> Result<Connection, CallError> {
         let mut state = self.state.lock().await;
         if let Some(connection) = state.connection.take()
@@ -131,7 +133,8 @@ impl Channel {
         let mut last_error = call_failed("no endpoints");
         for _ in 0..self.endpoints.len() {
             let endpoint = state.next_endpoint % self.endpoints.len();
-            // Also if the caller gives up meanwhile, the next attempt goes elsewhere.
+            // Advance the index before connecting. Then the next attempt uses another endpoint,
+            // even if this call is cancelled.
             state.next_endpoint = endpoint + 1;
             match self.connect(&self.endpoints[endpoint]).await {
                 Ok(client) => {
@@ -171,7 +174,8 @@ impl Channel {
         });
         let (sender, _) = connecting.await.map_err(call_failed)?;
         let origin = format!("{scheme}://{endpoint}").parse().map_err(call_failed)?;
-        // A page of a list or a batch of events may have any size.
+        // Do not limit the size of responses, because a page of keys or a batch of events can have
+        // any size.
         Ok(Client { sender, origin, max_answer_bytes: usize::MAX })
     }
 
@@ -181,10 +185,12 @@ impl Channel {
         self.state.lock().await.connection = None;
     }
 
-    /// Leaves the member that has failed a request which began at `request_started_at`. Many requests fail
-    /// together, and only the first one moves on.
+    /// Drops the connection after a request has failed, so that the next call uses another etcd
+    /// member. A connection that is newer than the request is kept. So if many requests fail
+    /// together, the channel switches members only once.
     pub(super) fn switch_endpoint_after_failure(&self, request_started_at: Instant) {
-        // A lock that is held for long means that a new connection is being made.
+        // Do not wait for the lock. It is held for long only while a new connection is being made,
+        // and then there is nothing to drop.
         if self.endpoints.len() > 1
             && let Ok(mut state) = self.state.try_lock()
             && state
@@ -196,7 +202,8 @@ impl Channel {
         }
     }
 
-    /// Moves on until a member passes `check`, or only one is left to try.
+    /// Tries the endpoints one after another, until `check` succeeds on an etcd member. The last
+    /// remaining endpoint is used without a check.
     pub(super) async fn select_working_endpoint<T, C>(
         &self,
         check: impl Fn() -> C,

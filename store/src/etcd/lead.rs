@@ -1,11 +1,13 @@
-//! Leader election among masters on one etcd cluster: a key kept by a lease.
+//! Elects a leader among the masters that share an etcd cluster. The election uses one key, which
+//! is attached to an etcd lease.
 //!
-//! A master that finds no key creates it with a lease of a few seconds. It then
-//! leads, in the term of the revision that created the key, and renews the
-//! lease. The others wait until the key disappears. A leader that cannot renew
-//! its lease stops leading *before* the lease expires, counted from its last
-//! request, so two masters never lead at once. A leader that closes deletes the
-//! key at once.
+//! A master that finds no leader key creates the key, with a lease of a few seconds. That master is
+//! then the leader, and renews the lease regularly. Its term is the revision at which the key was
+//! created. The other masters wait until the key disappears.
+//!
+//! A leader that cannot renew its lease steps down *before* the lease expires. It measures the time
+//! from the moment at which it sent its last successful request, so two masters never lead at once.
+//! A leader that shuts down deletes the key immediately.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,19 +26,19 @@ use super::proto::{
 use crate::types::Leadership;
 use crate::view::Shared;
 
-/// Duration of the lease: time until another master can take over from a dead
-/// leader.
+/// The duration of the leader's lease. If the leader dies, another master can take over after this
+/// time.
 pub(super) const LEASE_TTL: Duration = Duration::from_secs(3);
 
-/// Intervals after which the leader renews its lease, and after which it steps
-/// down.
+/// The leader renews its lease this long after the last successful renewal. If no renewal succeeds
+/// within `GIVE_UP_AFTER`, the leader steps down.
 const RENEW_AFTER: Duration = Duration::from_secs(1);
 const GIVE_UP_AFTER: Duration = Duration::from_millis(2500);
 
 /// Pause before the next attempt to reach etcd.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
-/// Content of the leader's key.
+/// The current leader and its term, as recorded in etcd's leader key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Leader {
     member: u64,
@@ -44,27 +46,28 @@ pub(super) struct Leader {
 }
 
 impl Leader {
-    /// Parses the leader's key.
+    /// Parses etcd's leader key. Returns `None` if its value is not a member id.
     pub(super) fn from_key_value(kv: &KeyValue) -> Option<Self> {
         let member = std::str::from_utf8(&kv.value).ok()?.parse().ok()?;
         Some(Self { member, term: kv.create_revision as u64 })
     }
 }
 
-/// State of the election, as the mirror sees it.
+/// The state of the leader election, as the mirror's watch on etcd reports it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(super) struct ElectionState {
     pub(super) connected: bool,
     pub(super) leader: Option<Leader>,
 }
 
-/// Takes part in the election.
+/// The task with which this master takes part in the leader election.
 pub(super) struct Candidate {
     client: Client,
     shared: Arc<Shared>,
     election_rx: watch::Receiver<ElectionState>,
     resign_rx: watch::Receiver<bool>,
-    /// Random number of each start: a restarted master counts as another one.
+    /// This master's id in the election. It is chosen at random at each start, so a restarted
+    /// master counts as a different candidate.
     member: u64,
 }
 
@@ -80,7 +83,7 @@ impl Candidate {
         Self { client, shared, election_rx, resign_rx, member }
     }
 
-    /// Runs until asked to resign.
+    /// Takes part in the leader election until `resign_rx` tells this master to resign.
     pub(super) async fn run(mut self) {
         loop {
             let election = *self.election_rx.borrow_and_update();
@@ -102,15 +105,15 @@ impl Candidate {
         }
     }
 
-    /// Tries to become the leader. Returns when this master does not lead any
-    /// more.
+    /// Tries to become the leader. Returns when this master has lost the election, or has stopped
+    /// being the leader.
     async fn try_to_lead(&mut self) -> Result<(), CallError> {
         let lease_requested_at = Instant::now();
         let lease = self.with_timeout(self.request_lease()).await?;
         let result = self.campaign(lease, lease_requested_at).await;
         self.publish_leadership(*self.election_rx.borrow(), false);
-        // Revoking the lease deletes the key, so that others need not wait for
-        // its expiry.
+        // Revoking the lease deletes the leader key, so that the other masters do not have to wait
+        // until the lease expires.
         let request = LeaseRequest { id: lease };
         let revoke = self.client.channel.call::<EmptyResponse>(LEASE_REVOKE, &request);
         if let Err(error) = self.with_timeout(revoke).await {
@@ -119,6 +122,8 @@ impl Candidate {
         result
     }
 
+    /// Tries to create the leader key with `lease`. If that succeeds, acts as the leader until the
+    /// leadership ends.
     async fn campaign(&mut self, lease: i64, lease_requested_at: Instant) -> Result<(), CallError> {
         let key_is_absent = Compare {
             result: EQUAL,
@@ -164,7 +169,8 @@ impl Candidate {
         Ok(())
     }
 
-    /// Renews the lease until that fails, or another master leads.
+    /// Renews the leader's lease regularly. Returns when the lease cannot be renewed in time, when
+    /// this master no longer owns the leader key, or when it is told to resign.
     async fn keep_renewing_lease(
         &mut self,
         this_master: Leader,
@@ -196,8 +202,10 @@ impl Candidate {
                     deadline = after(renewal_requested_at, GIVE_UP_AFTER);
                     renew_at = after(renewal_requested_at, RENEW_AFTER);
                 }
+                // The lease has already expired.
                 Ok(Ok(_)) => return,
                 Ok(Err(_)) => renew_at = after(Instant::now(), RETRY_DELAY),
+                // The deadline has passed, so the next iteration steps down.
                 Err(_) => {}
             }
         }

@@ -1,15 +1,14 @@
-//! Mirror of etcd: all live entries and the history window, updated by one
-//! watch.
+//! Keeps a copy of etcd's data in memory: all live entries, and the recent history for watches. One
+//! watch on etcd keeps the copy up to date.
 //!
-//! It takes the role of the driver: only the mirror publishes, in the order of
-//! revisions. A lost connection costs only time, because the watch resumes
-//! after the last received revision. If etcd has compacted that revision
-//! meanwhile, the mirror loads everything again, and the store's own watches
-//! get an error that tells them to list again.
+//! The mirror takes the role of the driver: only the mirror publishes new states, in the order of
+//! their revisions. A lost connection causes only a delay, because the watch resumes after the last
+//! received revision. If etcd has compacted that revision in the meantime, the mirror loads
+//! everything again. The store's own watches then get an error that tells them to list again.
 //!
-//! The leader also compacts etcd's history beyond the history window, as
-//! upstream's API server does. Events, not timers, record the time of
-//! revisions, so an idle cluster compacts nothing.
+//! The leader also compacts the part of etcd's history that is older than the history window, as
+//! the Kubernetes API server does. The mirror records the times of revisions when events arrive,
+//! not on a timer, so an idle cluster compacts nothing.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -30,16 +29,17 @@ use crate::types::{Key, KeyRange, Revision, StoreError};
 use crate::view::history::History;
 use crate::view::{Applied, Shared, Snapshot, View};
 
-/// Keys per answer while everything is loaded.
+/// The number of keys that are requested at once while the mirror loads all keys.
 const KEYS_PER_PAGE: i64 = 500;
 
 /// Pause before the next attempt to reach etcd.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
-/// Number of revisions recorded with their time per window.
+/// The mirror samples revisions with their arrival times, to decide which revisions are old enough
+/// to compact. This is the number of samples per history window.
 const SAMPLES_PER_WINDOW: u32 = 10;
 
-/// Mirror of the keys in etcd.
+/// An in-memory copy of the store's keys in etcd, which a watch keeps up to date.
 pub(super) struct Mirror {
     client: Client,
     cipher: Arc<Cipher>,
@@ -48,15 +48,17 @@ pub(super) struct Mirror {
     leader: Option<Leader>,
     started: Instant,
     history_window: Duration,
-    /// Revisions that are not compacted yet, with the time of their arrival.
+    /// A sample of the revisions that are not compacted yet, each with its arrival time, oldest
+    /// first.
     revision_samples: VecDeque<(Duration, Revision)>,
 }
 
 /// The reason why the watch has stopped.
 enum WatchStopReason {
-    /// The connection was lost. Try again.
+    /// The connection to etcd was lost. The mirror reconnects and resumes the watch.
     ConnectionLost(CallError),
-    /// etcd has compacted the next revisions. Load everything again.
+    /// etcd has compacted revisions that the mirror has not received. The mirror must load all keys
+    /// again.
     Compacted,
     /// A permanent error.
     Fatal(StoreError),
@@ -69,7 +71,7 @@ impl From<CallError> for WatchStopReason {
 }
 
 impl Mirror {
-    /// Loads all keys.
+    /// Creates the mirror by loading all of the store's keys from etcd.
     pub(super) async fn load(
         client: Client,
         cipher: Arc<Cipher>,
@@ -77,7 +79,8 @@ impl Mirror {
     ) -> Result<Self, StoreError> {
         let (machine, leader) = load_entries_and_leader(&client, &cipher).await?;
         let revision = machine.revision();
-        // No members, so that every linearizable read asks etcd.
+        // The list of members is empty. So the store never counts as a group with a single member,
+        // and every linearizable read asks etcd.
         let applied = Applied { position: Position::default(), members: Arc::default() };
         let history = History::new(revision, config.history_window, config.history_bytes);
         let shared = Arc::new(Shared::new(View::new(&machine, applied, history)));
@@ -97,7 +100,8 @@ impl Mirror {
         self.shared.clone()
     }
 
-    /// Follows etcd until a permanent error.
+    /// Keeps the mirror up to date with etcd, and reconnects when necessary. Returns only after a
+    /// permanent error.
     pub(super) async fn run(mut self, election_tx: watch::Sender<ElectionState>) {
         let channel = Arc::clone(&self.client.channel);
         loop {
@@ -133,7 +137,8 @@ impl Mirror {
         }
     }
 
-    /// Loads everything again, unless etcd was emptied in the missed revisions.
+    /// Loads all keys from etcd again. Fails if etcd's data was deleted during the revisions that
+    /// the mirror has missed.
     async fn reload(&mut self) -> Result<(), StoreError> {
         let (machine, leader) = load_entries_and_leader(&self.client, &self.cipher).await?;
         let request =
@@ -174,15 +179,15 @@ impl Mirror {
     ) -> Result<std::convert::Infallible, WatchStopReason> {
         let newest = self.client.newest_revision().await?;
         if newest < self.machine.revision() {
-            // etcd was restored from a backup: it would reuse revisions that
-            // clients have seen, with other content.
+            // etcd's revision has decreased, so etcd was restored from a backup. It would now reuse
+            // revisions that clients have already seen, but with different content.
             return Err(WatchStopReason::Fatal(StoreError::Disk(format!(
                 "etcd is at revision {newest} and has been at {} before",
                 self.machine.revision()
             ))));
         }
         let create = WatchCreate {
-            // All keys.
+            // In etcd, the range from `\0` to `\0` means all keys.
             key: vec![0],
             range_end: vec![0],
             start_revision: self.machine.revision().0 as i64 + 1,
@@ -210,8 +215,8 @@ impl Mirror {
         }
     }
 
-    /// Applies and publishes the events of one answer, which are whole
-    /// revisions.
+    /// Applies the events of one watch response, and publishes the new state. A response always
+    /// contains all events of its revisions.
     fn apply_events(&mut self, events: Vec<proto::Event>) -> Result<(), StoreError> {
         let Some(last) = events.iter().filter_map(|event| event.kv.as_ref()).last() else {
             return Ok(());
@@ -224,7 +229,8 @@ impl Mirror {
             let Some(kv) = event.kv else { continue };
             let deleted = event.kind == proto::DELETE;
             if deleted && kv.key == format_key {
-                // If these deletions were published, nodes would remove their pods.
+                // The format key is deleted only if someone empties etcd. Stop here, because nodes
+                // would remove their pods if the deletions were published.
                 return Err(etcd_emptied_error());
             }
             if kv.key == leader_key {
@@ -244,8 +250,8 @@ impl Mirror {
         Ok(())
     }
 
-    /// Replaces the state by a newly loaded one. The history in between is
-    /// unknown.
+    /// Replaces the mirror's state with a newly loaded state. The changes between the two states
+    /// are unknown, so the watch history is cleared.
     fn replace_state(&mut self, machine: StateMachine, leader: Option<Leader>) {
         self.machine = machine;
         self.leader = leader;
@@ -265,7 +271,8 @@ impl Mirror {
         self.shared.announce_revision(revision);
     }
 
-    /// Compacts etcd's history beyond the window, on the leader.
+    /// Compacts the revisions in etcd that are older than the history window. Every master tracks
+    /// the age of revisions, but only the leader compacts.
     async fn compact_old_revisions(&mut self) -> Result<(), CallError> {
         let now = self.started.elapsed();
         let sample_interval =
@@ -293,7 +300,7 @@ impl Mirror {
         let request = CompactRequest { revision: expired.0 as i64 };
         match self.client.channel.call::<EmptyResponse>(proto::COMPACT, &request).await {
             Ok(_) => tracing::debug!(revision = expired.0, "etcd compacted its history"),
-            // Another client, or etcd itself, was faster.
+            // Another client, or etcd itself, has probably compacted this revision already.
             Err(error) => tracing::debug!(%error, "etcd did not compact"),
         }
         Ok(())
@@ -304,7 +311,7 @@ fn etcd_emptied_error() -> StoreError {
     StoreError::Disk("etcd was emptied; restore its data".into())
 }
 
-/// Loads all entries and the leader, at one revision.
+/// Loads all of the store's entries and the current leader from etcd, all at the same revision.
 async fn load_entries_and_leader(
     client: &Client,
     cipher: &Cipher,
@@ -331,6 +338,7 @@ async fn load_entries_and_leader(
         }
         match page.kvs.last() {
             Some(last) if page.more => {
+                // Appending a zero byte gives the smallest key after the last key of this page.
                 page_start = [&last.key[..], &[0]].concat();
             }
             _ => return Ok((StateMachine::restore(entries, revision), leader)),

@@ -1,30 +1,30 @@
-//! Store on an external etcd cluster.
+//! Runs the store on an external etcd cluster, instead of on Skiff's own Raft log.
 //!
-//! Users of the store see no difference: revisions are etcd's own, each
-//! transaction is one etcd transaction, and reads, lists and watches are served
-//! from memory. Here this memory is a mirror of etcd: [`mirror`] loads every
-//! key once and then follows one watch over all of etcd, so etcd serves one
-//! watch however many clients there are. A write is answered when the mirror
-//! has received it. A linearizable read asks etcd for its newest revision and
-//! waits until the mirror reaches it. So clients read their own writes, through
-//! any master.
+//! Users of the store see no difference. Revisions are etcd's revisions, and each transaction is
+//! one etcd transaction. Reads, lists and watches are served from a *mirror*, which is a copy of
+//! etcd's data in memory. The module [`mirror`] loads every key once, and then follows one watch
+//! over all of etcd. So etcd serves only one watch, however many clients the store has.
+//!
+//! A write gets its response when the mirror has received the write. A linearizable read asks etcd
+//! for its newest revision, and waits until the mirror has reached that revision. So clients read
+//! their own writes, through any master.
 //!
 //! ```text
-//! /skiff/KEY        a value: see `wire::encode_draft`; secrets are encrypted
-//! /skiff.format     version of the above, fingerprint of the encryption key
-//! /skiff.leader     leading master, kept by a lease (see `lead`)
+//! /skiff/KEY        a value: see `wire::encode_draft`; Secrets are encrypted
+//! /skiff.format     format version of the values, fingerprint of the encryption key
+//! /skiff.leader     the leading master; the key is attached to a lease (see `lead`)
 //! ```
 //!
-//! The watch includes keys of other users. So it reports every revision, and
-//! the mirror knows that it is up to date without progress requests, which etcd
-//! answers wrongly before 3.4.25 and 3.5.8. A dedicated etcd cluster is
-//! assumed; a shared one works, with additional traffic.
+//! The watch includes the keys of etcd's other users, so it reports every revision. The mirror
+//! therefore knows that it is up to date without sending progress requests, which etcd answers
+//! incorrectly before 3.4.25 and 3.5.8. The design assumes a dedicated etcd cluster. A shared
+//! cluster works too, but causes additional traffic.
 //!
-//! In reading order: `config`; `writer`, `mirror` and `lead` as described
-//! above; then `client` and `format`, `grpc` and `proto`.
+//! Read `config` first, and then `writer`, `mirror` and `lead`. The lower layers are `client`,
+//! `format`, `grpc` and `proto`.
 //!
-//! Left out: users and passwords (client certificates replace them), and a way
-//! around etcd's limits: 128 operations in a transaction, 1.5 MB in a request.
+//! Not supported: etcd's users and passwords (client certificates are used instead), and
+//! transactions that exceed etcd's limits of 128 operations and 1.5 MB per request.
 
 mod config;
 
@@ -56,8 +56,8 @@ use mirror::Mirror;
 pub(crate) use writer::Writer;
 use writer::timeout_error;
 
-/// Loads all keys, then follows etcd and serves `requests` until it is asked to
-/// close or all handles are dropped.
+/// Connects to etcd and loads all keys. Then starts a task that watches etcd and serves `requests`,
+/// until the store is closed or all its handles are dropped.
 pub(crate) async fn open(
     config: &EtcdConfig,
     reserve: bool,
@@ -86,7 +86,7 @@ pub(crate) async fn open(
     Ok(writer)
 }
 
-/// Runs all tasks of a store on etcd.
+/// Runs the mirror and the leader election, and serves requests until the store is closed.
 async fn run_store_tasks(mirror: Mirror, writer: Writer, mut requests: mpsc::Receiver<Request>) {
     let (election_tx, election_rx) = watch::channel(ElectionState::default());
     let resign_tx = watch::Sender::new(false);
@@ -100,8 +100,8 @@ async fn run_store_tasks(mirror: Mirror, writer: Writer, mut requests: mpsc::Rec
     mirror_task.spawn(mirror.run(election_tx));
     let mut election_task = JoinSet::new();
     election_task.spawn(candidate.run());
-    // Each request is a task: etcd orders them, and a slow one must not delay
-    // the others. The API server limits their number.
+    // Each request runs in its own task, so that a slow request does not delay the others. etcd
+    // puts the requests in order, and the API server limits their number.
     let mut request_tasks = JoinSet::new();
     let mut close_reply = None;
     while close_reply.is_none() {
@@ -122,8 +122,8 @@ async fn run_store_tasks(mirror: Mirror, writer: Writer, mut requests: mpsc::Rec
                 let why = "etcd has members of its own, see `etcdctl member`";
                 drop(reply.send(Err(StoreError::Membership(why.into()))));
             }
-            // Closing releases the leadership, and a store on etcd has no
-            // peers and no checkpoints.
+            // These requests need no work. A store on etcd has no peers and no checkpoints, and it
+            // gives up its leadership when it is closed.
             Some(
                 Request::HandOver { .. }
                 | Request::Step { .. }
@@ -137,14 +137,15 @@ async fn run_store_tasks(mirror: Mirror, writer: Writer, mut requests: mpsc::Rec
     }
     while request_tasks.join_next().await.is_some() {}
     resign_tx.send_replace(true);
-    // If etcd does not answer, the lease expires by itself.
+    // Wait until the leader's lease is revoked. If etcd does not respond, the lease expires by
+    // itself.
     let _ = timeout(lead::LEASE_TTL, election_task.join_next()).await;
     election_task.shutdown().await;
     mirror_task.shutdown().await;
     writer.shared.set_stop_reason(StoreError::Closed);
     drop(requests);
     if let Some(close_reply) = close_reply {
-        // Sending fails if the caller of close has stopped waiting.
+        // Ignore the error, which only means that the caller of `close` has stopped waiting.
         let _ = close_reply.send(Ok(()));
     }
 }

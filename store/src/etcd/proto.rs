@@ -1,9 +1,9 @@
-//! Messages of etcd's v3 API, as far as they are used.
+//! The Protobuf messages of etcd's v3 API that Skiff uses.
 //!
-//! Numbers and types are those of `rpc.proto` and `kv.proto` of etcd 3.4; they
-//! never change. The code is written by hand, because generating it requires
-//! the Protobuf compiler on every build machine. Unused fields are left out:
-//! Protobuf skips unknown ones.
+//! The field numbers and types come from `rpc.proto` and `kv.proto` of etcd 3.4, and they never
+//! change. The code is written by hand, because generating it would require the Protobuf compiler
+//! on every build machine. Unused fields are left out, which is safe because Protobuf skips unknown
+//! fields.
 
 use prost::Message;
 
@@ -15,7 +15,7 @@ pub(super) const LEASE_GRANT: &str = "/etcdserverpb.Lease/LeaseGrant";
 pub(super) const LEASE_REVOKE: &str = "/etcdserverpb.Lease/LeaseRevoke";
 pub(super) const LEASE_KEEP_ALIVE: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
 
-/// Header of every answer.
+/// The header that every response from etcd contains.
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct Header {
     #[prost(uint64, tag = "1")]
@@ -44,7 +44,7 @@ pub(super) struct RangeRequest {
     pub(super) range_end: Vec<u8>,
     #[prost(int64, tag = "3")]
     pub(super) limit: i64,
-    /// Revision to read; zero for the newest.
+    /// The revision at which to read. Zero means the newest revision.
     #[prost(int64, tag = "4")]
     pub(super) revision: i64,
 }
@@ -123,13 +123,13 @@ pub(super) enum Response {
     Delete(DeleteResponse),
 }
 
-/// `Compare.result`
+/// The value of `Compare.result` that requires the compared field to equal the operand.
 pub(super) const EQUAL: i32 = 0;
-/// `Compare.result`
+/// The value of `Compare.result` that requires the compared field to be greater than the operand.
 pub(super) const GREATER: i32 = 1;
-/// `Compare.target`
+/// The value of `Compare.target` that compares the revision at which the key was created.
 pub(super) const CREATED: i32 = 1;
-/// `Compare.target`
+/// The value of `Compare.target` that compares the revision at which the key was last modified.
 pub(super) const MODIFIED: i32 = 2;
 
 #[derive(Clone, PartialEq, Message)]
@@ -178,7 +178,7 @@ pub(super) struct CompactRequest {
     pub(super) revision: i64,
 }
 
-/// An answer whose content is not used.
+/// Stands for any response from etcd whose fields Skiff does not need.
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct EmptyResponse {}
 
@@ -212,7 +212,7 @@ pub(super) struct WatchResponse {
     pub(super) events: Vec<Event>,
 }
 
-/// `Event.type`
+/// The value of `Event.kind` (`type` in etcd's definition) for a key that was deleted.
 pub(super) const DELETE: i32 = 1;
 
 #[derive(Clone, PartialEq, Message)]
@@ -235,7 +235,7 @@ pub(super) struct LeaseGrantResponse {
     pub(super) id: i64,
 }
 
-/// Request of `LeaseRevoke` and `LeaseKeepAlive`.
+/// The request for both `LeaseRevoke` and `LeaseKeepAlive`, which need only the lease's id.
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct LeaseRequest {
     #[prost(int64, tag = "1")]
@@ -244,7 +244,7 @@ pub(super) struct LeaseRequest {
 
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct LeaseKeepAliveResponse {
-    /// Remaining seconds; zero if the lease has expired.
+    /// The seconds until the lease expires, or zero if it has already expired.
     #[prost(int64, tag = "3")]
     pub(super) ttl: i64,
 }

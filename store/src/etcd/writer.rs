@@ -27,7 +27,7 @@ pub(crate) struct Writer {
 }
 
 impl Writer {
-    /// Commits one transaction as one of etcd.
+    /// Commits an encoded transaction of the store as a single etcd transaction.
     pub(super) async fn commit(&self, txn: &[u8]) -> Result<Committed, StoreError> {
         let invalid = |error: &dyn std::fmt::Display| StoreError::Invalid(error.to_string());
         let txn = wire::decode_txn(txn, &self.cipher).map_err(|error| invalid(&error))?;
@@ -35,8 +35,8 @@ impl Writer {
         self.with_timeout(async {
             let response = self.client.txn(&request).await?;
             let revision = response_revision(response.header.clone())?;
-            // After a refusal too: a client that tries again must see the
-            // conflicting state.
+            // Wait for the mirror even if a condition failed, because a client that retries must be
+            // able to read the conflicting state.
             self.wait_for_mirror(revision).await?;
             if response.succeeded {
                 self.committed_from_response(&txn, revision, response)
@@ -47,8 +47,7 @@ impl Writer {
         .await
     }
 
-    /// Returns a state that includes all writes that etcd acknowledged before
-    /// the call.
+    /// Returns a snapshot that includes all writes that etcd acknowledged before this call.
     pub(super) async fn latest_snapshot(&self) -> Result<Snapshot, StoreError> {
         self.with_timeout(async {
             self.wait_for_mirror(self.client.newest_revision().await?).await?;
@@ -57,8 +56,8 @@ impl Writer {
         .await
     }
 
-    /// Writes the values of `snapshot` again that etcd holds under another key than the
-    /// current one. They get new revisions.
+    /// Rewrites those encrypted values of `snapshot` that etcd still stores with an old encryption
+    /// key. The rewritten values get new revisions.
     pub(crate) async fn reencrypt(&self, snapshot: &Snapshot) -> Result<(), StoreError> {
         let invalid = |error: &dyn std::fmt::Display| StoreError::Invalid(error.to_string());
         let current_cipher = self.cipher.with_current_key_only();
@@ -74,7 +73,8 @@ impl Writer {
             let Some(kv) = response.kvs.first().filter(has_old_key) else { continue };
             let draft = wire::decode_draft(&key, &kv.value, &self.cipher)
                 .map_err(|error| invalid(&error))?;
-            // If the condition fails, another write has used the current key.
+            // Write only if the value is unchanged. Otherwise a concurrent write has already
+            // encrypted it with the current key.
             let unchanged = Compare::Unchanged(key.clone(), Revision(kv.mod_revision as u64));
             let txn = Txn::default().when(unchanged).write(Write::Put(key, draft));
             let request = self.etcd_txn_request(&txn).map_err(|error| invalid(&error))?;
@@ -90,6 +90,8 @@ impl Writer {
         Ok(())
     }
 
+    /// Runs `work` until it finishes, the request timeout passes, or the store stops. If etcd was
+    /// unavailable, the next request uses another etcd member.
     async fn with_timeout<T>(
         &self,
         work: impl Future<Output = Result<T, StoreError>>,
@@ -138,7 +140,7 @@ impl Writer {
 
     fn etcd_compare(&self, compare: &Compare) -> proto::Compare {
         let (key, result, target, operand) = match compare {
-            // The term is the revision at which the leader's key was created.
+            // On etcd, the leader's term is the revision at which the leader key was created.
             Compare::Term(term) => {
                 return proto::Compare {
                     result: EQUAL,
@@ -150,8 +152,8 @@ impl Writer {
             // etcd treats a missing key as created at revision zero.
             Compare::Absent(key) => (key, EQUAL, CREATED, Operand::Created(0)),
             Compare::Present(key) => (key, GREATER, CREATED, Operand::Created(0)),
-            // No key was ever modified at revision zero, but etcd would take
-            // zero for a missing key.
+            // No key was ever modified at revision zero, so this condition must fail. But in etcd,
+            // zero would match a missing key. So compare with -1, which never matches.
             Compare::Unchanged(key, Revision(0)) => (key, EQUAL, MODIFIED, Operand::Modified(-1)),
             Compare::Unchanged(key, revision) => {
                 (key, EQUAL, MODIFIED, Operand::Modified(revision.0 as i64))
@@ -160,8 +162,8 @@ impl Writer {
         proto::Compare { result, target, key: self.client.etcd_key(key), operand: Some(operand) }
     }
 
-    /// Request for the current state of a condition's key, for the case that it
-    /// fails.
+    /// Returns an operation that reads the key of a condition. etcd runs it if the transaction
+    /// fails, so that the error can report the key's current state.
     fn read_condition_key_op(&self, compare: &Compare) -> proto::RequestOp {
         let key = match compare {
             Compare::Absent(key) | Compare::Present(key) | Compare::Unchanged(key, _) => {
@@ -172,7 +174,7 @@ impl Writer {
         Operation::Range(RangeRequest { key, ..RangeRequest::default() }).into()
     }
 
-    /// Result of a successful transaction.
+    /// Converts etcd's response to a successful transaction into the store's result.
     fn committed_from_response(
         &self,
         txn: &Txn,
@@ -208,7 +210,8 @@ impl Writer {
         Ok(committed)
     }
 
-    /// Error for the first condition that did not hold.
+    /// Returns `Ok` with the error that describes the first failed condition of a rejected
+    /// transaction. Returns `Err` if etcd's response cannot be interpreted.
     fn failed_condition_error(
         &self,
         txn: &Txn,
@@ -241,7 +244,7 @@ impl Writer {
     }
 }
 
-/// Error for a request that has timed out.
+/// Returns the error for a request to etcd that has timed out.
 pub(super) fn timeout_error(time_limit: Duration) -> StoreError {
     StoreError::Unavailable(format!("etcd did not answer within {} s", time_limit.as_secs_f32()))
 }

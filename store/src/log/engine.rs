@@ -1,26 +1,26 @@
-//! Log on `raft-engine`: append-only files, one `fdatasync` per batch.
+//! Implements the Raft log on disk with the crate `raft-engine`. The engine appends batches to
+//! files, with one `fdatasync` per batch.
 //!
-//! Entries are stored as Raft creates them. Each batch also has one *mark*, a
-//! checksummed record of term, vote, commit index and the batch's ordinal.
-//! Ordinals have no gaps, which distinguishes damage from a crash: batch `n +
-//! 1` is only written after batch `n` is durable, so a crash never leaves an
-//! incomplete batch before a complete mark. See [`tail`](super::tail), and
-//! [`files`](super::files) for the limits on the engine's file operations.
+//! Entries are stored as Raft creates them. Each batch also has one *marker*, which is a
+//! checksummed record with Raft's hard state (term, vote and commit index) and the batch's number.
+//! The numbers have no gaps, which helps to distinguish damage from a crash. A batch is written
+//! only after the previous batch is durable, so a crash never leaves an incomplete batch before a
+//! complete marker. The module [`tail`](super::tail) has this check, and [`files`](super::files)
+//! applies it to the engine's file operations.
 //!
-//! The engine is configured small: files of 8 MiB, nothing preallocated beyond
-//! its 2 MiB steps, no recycling, no compression (the tail check reads raw
-//! marks), one recovery thread. Its metrics thread wakes twice a minute, its
-//! only activity when idle.
+//! The engine is configured to use few resources. Its files have 8 MiB, and it preallocates space
+//! only in steps of 2 MiB. It recycles no files, and has one recovery thread. Compression is off,
+//! because the check for damage searches the raw files for markers. When the store is idle, the
+//! engine's only activity is its metrics thread, which wakes twice a minute.
 //!
-//! New space is reserved with `fallocate` and not filled with zeros. Filling
-//! avoids no journal commit that costs time: on ext4, 480-byte appends with an
-//! `fdatasync` each take 82 and 94 µs, with no gain for filled files, and the log
-//! writes 22.7 kB per write instead of 4.5 kB. Recycled log files would overwrite
-//! in the same way, so they promise no gain either.
+//! New space is reserved with `fallocate`, and is not filled with zeros, because filling saves no
+//! time on the file system's journal commits. On ext4, appends of 480 bytes with an `fdatasync`
+//! each take 82 and 94 µs in the two variants, with no gain for filled files. With filling, the log
+//! also writes 22.7 kB per write instead of 4.5 kB. Recycled log files would be overwritten in the
+//! same way, so they would bring no gain either.
 //!
-//! The newest entries stay in memory: Raft reads them right after they are
-//! saved, and reading them back from the files would cost a system call and a
-//! decode per write.
+//! The newest entries are also kept in memory, because Raft reads them right after they are saved.
+//! Reading them from the files would cost a system call and a decoding step for each write.
 
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
@@ -36,20 +36,22 @@ use super::{FIRST_POSITION, LogError, LogStore, Position, entry_bytes, truncate_
 use crate::members::Members;
 use crate::wire::{self, Kind, WireError, put_u64};
 
-/// The engine supports many groups; the store uses one.
+/// `raft-engine` can store the logs of many Raft groups. The store has only one group, with this
+/// id.
 const RAFT_GROUP_ID: u64 = 1;
 
 const FILE_SIZE: ReadableSize = ReadableSize::mb(8);
 
-/// Maximum bytes of entries kept in memory beyond those of the last append.
+/// The maximum bytes of recent entries that are cached in memory. The entries of the last append
+/// are always cached, even if they exceed this limit.
 const MAX_RECENT_BYTES: u64 = 256 << 10;
 
 const MARKER_KEY: &[u8] = b"mark";
 const BOOTSTRAP_KEY: &[u8] = b"bootstrap";
 const TRUNCATED_KEY: &[u8] = b"truncated";
 
-/// File that is written when the log is closed cleanly, and removed when it is
-/// opened.
+/// The name of a file that is written when the log is closed cleanly, and removed when the log is
+/// opened. It contains the number of the last batch.
 const CLOSED_FILE: &str = "CLOSED";
 
 struct RaftEntry;
@@ -62,28 +64,30 @@ impl MessageExt for RaftEntry {
     }
 }
 
-/// A log in a directory.
+/// A Raft log that `raft-engine` stores in the files of one directory.
 pub(crate) struct EngineLog {
     engine: Engine<LogFiles>,
     dir: PathBuf,
     bootstrap: Option<Members>,
     hard_state: HardState,
-    /// Ordinal of the last batch.
+    /// The number of the last batch that was written to the log.
     last_batch_number: u64,
     truncated: Position,
     last_index: u64,
-    /// The newest entries, without gaps up to `last_index`.
+    /// A cache of the newest entries. They are consecutive, and end at `last_index`.
     recent: VecDeque<Entry>,
     recent_bytes: u64,
-    /// Positions of the log at its opening, with the bytes of all entries up to
-    /// them.
+    /// The size of the log when it was opened. Each pair has an entry's index, and the total bytes
+    /// of all entries up to that index.
     sizes_at_open: Vec<(u64, u64)>,
 }
 
 impl EngineLog {
-    /// Opens or creates the log in `dir`. A damaged one is not changed.
+    /// Opens or creates the log in `dir`. If the log is damaged, returns an error and leaves the
+    /// log unchanged.
     pub(crate) fn open(dir: &Path) -> Result<Self, LogError> {
-        // After a crash, make everything readable durable before anything relies on it.
+        // Find out whether the log was closed cleanly. After a crash, the last writes may exist
+        // only in the page cache, so make them durable before anything relies on them.
         let closed_file = dir.join(CLOSED_FILE);
         let closed_after_batch = match std::fs::read_to_string(&closed_file) {
             Ok(text) => {
@@ -96,7 +100,7 @@ impl EngineLog {
             files::make_last_writes_durable(dir).map_err(|error| log_io_error("synced", &error))?;
         }
 
-        // Recover the files, and the hard state from the last batch.
+        // Let the engine recover its files, and read the hard state from the last batch's marker.
         let files = Arc::new(LogFiles::new(closed_after_batch));
         let engine = Engine::open_with_file_system(engine_config(dir), files)
             .map_err(open_failure_to_log_error)?;
@@ -133,15 +137,16 @@ impl EngineLog {
         };
         log.check_entries()?;
         if closed_after_batch.is_some() {
-            // From here on a crash may tear the tail again.
+            // Remove the record of the clean close, because from now on a crash can leave an
+            // incomplete last batch again.
             std::fs::remove_file(&closed_file).map_err(|error| log_io_error("opened", &error))?;
             sync_dir(dir)?;
         }
         Ok(log)
     }
 
-    /// Bytes of the entries after `index` when the log was opened. Some earlier
-    /// entries may be included.
+    /// Returns the size that the entries after `index` had when the log was opened. The result may
+    /// be a little too large, because sizes are recorded only for whole pages of entries.
     pub(crate) fn entry_bytes_after(&self, index: u64) -> u64 {
         let total_bytes = self.sizes_at_open.last().map_or(0, |&(_, bytes)| bytes);
         let earlier_page =
@@ -150,9 +155,9 @@ impl EngineLog {
         total_bytes - earlier_bytes
     }
 
-    /// Reads every entry once, which verifies its checksum. The engine has
-    /// already cut off a torn batch. Every other unreadable entry was durable,
-    /// because a later write followed it.
+    /// Reads every entry once, which verifies its checksum. The engine has already removed a last
+    /// batch that a crash left incomplete. So any unreadable entry is damage: a later write
+    /// followed the entry, which means that the entry was durable.
     fn check_entries(&mut self) -> Result<(), LogError> {
         let mut next = self.truncated.index + 1;
         if self.last_index < next {
@@ -186,7 +191,7 @@ impl EngineLog {
         self.check_commit_index()
     }
 
-    /// Checks that the log holds all committed entries.
+    /// Checks that the log contains all committed entries.
     fn check_commit_index(&self) -> Result<(), LogError> {
         let last = self.last_index;
         let commit = self.hard_state.commit;
@@ -213,7 +218,8 @@ impl EngineLog {
         self.last_index + 1 - self.recent.len() as u64
     }
 
-    /// Adds appended entries to those in memory, in place of the ones that they replace.
+    /// Adds newly appended entries to the cache in memory. Cached entries at the same or later
+    /// indexes are removed first.
     fn cache_entries(&mut self, entries: &[Entry]) {
         let Some(first) = entries.first() else { return };
         while self.recent.back().is_some_and(|last| last.index >= first.index) {
@@ -229,8 +235,8 @@ impl EngineLog {
         }
     }
 
-    /// Moves the start of the log after `to` and drops the entries up to
-    /// `last`.
+    /// Records that the log now begins after `to`, and deletes the entries up to and including the
+    /// index `last`.
     fn compact(&mut self, to: Position, last: u64, hard_state: &HardState) -> Result<(), LogError> {
         let record = wire::frame(Kind::Truncated, |out| {
             put_u64(out, to.index);
@@ -321,8 +327,8 @@ impl LogStore for EngineLog {
             let to = (high - first_recent) as usize;
             self.recent.range(from..to).cloned().collect()
         } else {
-            // Limited here, because the engine allocates memory for the
-            // requested number.
+            // Read at most 1024 entries, because the engine allocates memory for all requested
+            // entries in advance.
             self.read_entries_from_files(low, high.min(low + 1024))?
         };
         truncate_to_bytes(&mut entries, max_bytes);
@@ -351,15 +357,17 @@ impl LogStore for EngineLog {
         self.compact(to, to.index, &self.hard_state.clone())
     }
 
-    /// The engine panics if the disk fails here, which ends the process as an error would.
+    /// If the disk fails during this call, the engine panics. That stops the process, as a returned
+    /// error would.
     fn erase(&mut self, to: Position) -> Result<(), LogError> {
         self.truncate(to)?;
         self.engine.purge_manager().must_rewrite_rewrite_queue();
-        // Start a new file with a mark, because the check of the tail needs one that stays.
+        // Start a new file, and append an empty batch to it. The check for damage needs a batch
+        // marker in a file that is not deleted below.
         let (_, last_old_file) = self.engine.file_span(LogQueue::Append);
         self.engine.purge_manager().must_purge_all_stale();
         self.append(&[], &self.hard_state.clone())?;
-        // Move the live records out of the old files, and delete those.
+        // Move the records that are still needed out of the old files, and delete the old files.
         self.engine.purge_manager().must_rewrite_append_queue(Some(last_old_file), None);
         sync_dir(&self.dir)
     }
@@ -377,14 +385,15 @@ impl LogStore for EngineLog {
     }
 
     fn close(&mut self) -> Result<(), LogError> {
-        // Every batch was synced when it was written.
+        // Only the number of the last batch has to be saved, because every batch was synced when it
+        // was written.
         let ordinal = self.last_batch_number.to_string();
         write_durably(&self.dir.join(CLOSED_FILE), ordinal.as_bytes())
             .map_err(|error| log_io_error("closed", &error))
     }
 }
 
-/// Record of each batch: its ordinal and Raft's hard state.
+/// The record that is written with every batch. It has the batch's number and Raft's hard state.
 #[derive(Default)]
 struct BatchMarker {
     hard_state: HardState,
@@ -420,7 +429,8 @@ impl BatchMarker {
 fn engine_config(dir: &Path) -> Config {
     Config {
         dir: dir.to_string_lossy().into_owned(),
-        // `LogFiles` refuses damage that this mode would tolerate.
+        // This mode would also tolerate real damage at the end of the log, but `LogFiles` detects
+        // and refuses such damage.
         recovery_mode: RecoveryMode::TolerateTailCorruption,
         recovery_threads: 1,
         batch_compression_threshold: ReadableSize(0),
@@ -467,7 +477,8 @@ fn log_damaged_error(what: &str, error: &dyn std::fmt::Display) -> LogError {
     LogError::Damaged(format!("{what}: {error}"))
 }
 
-/// Writes a small file atomically: after a crash it is complete or absent.
+/// Writes a small file atomically and durably. A crash never leaves a partly written file at
+/// `path`.
 pub(crate) fn write_durably(path: &Path, content: &[u8]) -> std::io::Result<()> {
     use std::io::Write;
     let temporary = path.with_extension("tmp");

@@ -1,13 +1,15 @@
-//! File operations of the log engine, which must not lose durable batches.
+//! Wraps the file operations of `raft-engine`, so that its crash recovery never loses durable
+//! batches.
 //!
-//! The engine recovers by cutting its newest file at the first unreadable
-//! batch. That is right for a torn batch and wrong for a damaged one, so
-//! [`LogFiles`] asks [`tail`] before each cut. After a refusal the file is
-//! unchanged, and every later start finds the same damage.
+//! The engine recovers by truncating its newest file at the first unreadable batch. That is right
+//! for a *torn* batch, which a crash left incomplete. It is wrong for a batch that was damaged
+//! later. So before each truncation, [`LogFiles`] uses [`tail`] to distinguish the two cases. If
+//! the truncation is refused, the file stays unchanged, and every later start finds the same
+//! damage.
 //!
-//! A process may have ended between a write and its sync, or because the sync
-//! failed. The next process reads such a batch from the page cache, where it
-//! looks like a durable one. [`settle`] makes it durable.
+//! A process may have exited between a write and its sync, or because the sync failed. The next
+//! process reads such a batch from the page cache, where the batch looks durable although it is
+//! not. [`make_last_writes_durable`] writes the batch to disk.
 
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::FileExt as _;
@@ -21,19 +23,23 @@ use super::tail::{self, Damage};
 
 type Descriptor = <DefaultFileSystem as FileSystem>::Handle;
 
-/// Extensions of the engine's two queues. File names sort by age.
+/// The engine has two sequences of files, which it calls queues: one for appended entries and one
+/// for rewritten entries. These are their file extensions. Within a queue, the file names sort by
+/// age.
 const APPEND_EXTENSION: &str = "raftlog";
 const REWRITE_EXTENSION: &str = "rewrite";
 
-/// Rewrites what the newest files may have only in the page cache, so that everything readable is
-/// durable. A plain sync is not enough: after a failed sync Linux treats the lost pages as written.
+/// Rewrites the data of the newest files that may exist only in the page cache, so that all
+/// readable data is durable. A plain sync is not enough, because after a failed sync Linux treats
+/// the lost pages as already written.
 pub(super) fn make_last_writes_durable(dir: &Path) -> io::Result<()> {
     for suffix in [APPEND_EXTENSION, REWRITE_EXTENSION] {
         let Some(newest) = files_with_extension(dir, suffix)?.pop() else { continue };
         let content = std::fs::read(&newest)?;
         let written = match suffix {
             APPEND_EXTENSION => rewrite_last_batch(&newest, &content),
-            // The engine syncs several of these batches together. There are few of them.
+            // In this queue, the engine syncs several batches together, so more than the last batch
+            // may be missing on disk. There are few such batches, so rewrite the whole file.
             _ => write_durably(&newest, &content),
         };
         match written {
@@ -48,7 +54,8 @@ pub(super) fn make_last_writes_durable(dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Writes the last batch again, in place. Zeros after it are reserved space.
+/// Writes the last batch of a log file again, in place. The zeros after the batch are only reserved
+/// space, so they are not written.
 fn rewrite_last_batch(path: &Path, content: &[u8]) -> io::Result<()> {
     let start = tail::durable_length(content);
     let end = content.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
@@ -58,7 +65,7 @@ fn rewrite_last_batch(path: &Path, content: &[u8]) -> io::Result<()> {
     skiff_files::sync_parent(path)
 }
 
-/// The files of a queue, oldest first.
+/// Returns the files in `dir` that have the extension `suffix`, oldest first.
 fn files_with_extension(dir: &Path, suffix: &str) -> io::Result<Vec<PathBuf>> {
     let mut paths = Vec::new();
     match std::fs::read_dir(dir) {
@@ -77,9 +84,10 @@ fn files_with_extension(dir: &Path, suffix: &str) -> io::Result<Vec<PathBuf>> {
     Ok(paths)
 }
 
-/// File system of the engine.
+/// The file system through which `raft-engine` accesses its files. It refuses truncations that
+/// would hide damage.
 pub(super) struct LogFiles {
-    /// Last batch, if the log was closed cleanly.
+    /// The number of the last batch if the log was closed cleanly, or `None` after a crash.
     closed_after_batch: Option<u64>,
 }
 
@@ -128,7 +136,7 @@ impl FileSystem for LogFiles {
     }
 }
 
-/// An open file of the engine.
+/// A log file that `raft-engine` has opened.
 pub(super) struct LogFile {
     descriptor: Arc<Descriptor>,
     path: PathBuf,
@@ -137,13 +145,15 @@ pub(super) struct LogFile {
 }
 
 impl LogFile {
-    /// Checks that only a torn batch follows `offset`.
+    /// Checks that truncating the file at `offset` removes at most one batch, which a crash left
+    /// incomplete.
     fn check_truncation(&self, offset: usize) -> io::Result<()> {
         if !self.is_newest {
             let name = self.path.display();
             return Err(io::Error::other(Damage(format!("{name} is damaged before its end"))));
         }
-        // Rewritten entries stay in the appended files until they are durable.
+        // A file of rewritten entries can be truncated safely, because the engine keeps the
+        // original entries until their copies are durable.
         if self.path.extension().is_none_or(|extension| extension != APPEND_EXTENSION) {
             return Ok(());
         }
@@ -168,7 +178,8 @@ impl LogFile {
 }
 
 impl Handle for LogFile {
-    /// Only recovery truncates files.
+    /// The engine truncates files only during recovery. This method refuses a truncation that would
+    /// hide damage.
     fn truncate(&self, offset: usize) -> io::Result<()> {
         self.check_truncation(offset)?;
         self.descriptor.truncate(offset)

@@ -1,4 +1,4 @@
-//! In-memory fake of the log.
+//! A Raft log that exists only in memory, for tests and in-memory stores.
 
 use std::collections::VecDeque;
 
@@ -7,7 +7,7 @@ use raft::eraftpb::{Entry, HardState};
 use super::{LogError, LogStore, Position, entry_bytes, truncate_to_bytes};
 use crate::members::Members;
 
-/// Entries in a queue.
+/// A Raft log that keeps its entries in a queue in memory.
 #[derive(Clone, Default)]
 pub(crate) struct MemoryLog {
     bootstrap: Option<Members>,

@@ -1,8 +1,8 @@
-//! Interface of the Raft log.
+//! Defines the interface of the Raft log, which stores the list of writes durably.
 //!
-//! Two implementations pass the same tests: [`engine::EngineLog`] on
-//! `raft-engine` for stores on disk, and the fake [`memory::MemoryLog`]. A log
-//! makes no decisions; Raft does.
+//! There are two implementations, which pass the same tests. [`engine::EngineLog`] uses the crate
+//! `raft-engine`, for stores on disk. [`memory::MemoryLog`] keeps the entries in memory. A log only
+//! stores entries, and Raft makes all decisions.
 //!
 //! ```text
 //!  in a snapshot │ committed │ not committed yet
@@ -13,10 +13,11 @@
 //! Invariants:
 //!
 //! - Indexes have no gaps, and terms never decrease along the log.
-//! - Two logs that have the same term at an index are equal up to that index.
-//! - A committed entry never changes. A new leader may replace the others.
-//! - Every write is durable on return. A crash loses only the write that was under way.
-//! - The saved commit index may lag behind, and is never beyond the last entry.
+//! - If two logs have the same term at an index, they are equal up to that index.
+//! - A committed entry never changes. A new leader may replace uncommitted entries.
+//! - Every write is durable when the call returns. A crash loses only the write that was under way.
+//! - The saved commit index may be lower than the real commit index, and is never beyond the last
+//!   entry.
 
 pub(crate) mod engine;
 mod files;
@@ -27,15 +28,15 @@ use raft::eraftpb::{Entry, HardState};
 
 use crate::members::Members;
 
-/// Identifies an entry: its index, and the term of the leader that created it.
+/// Identifies a log entry by its index, and by the term of the leader that created the entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct Position {
     pub(crate) index: u64,
     pub(crate) term: u64,
 }
 
-/// Position at which every group begins. Not zero, so that a new member cannot
-/// mistake an empty log for a complete one and always receives a snapshot
+/// The log position at which every group begins. It is not zero, so a new member's empty log is
+/// always behind the start of the group's log. A new member therefore always receives a snapshot
 /// first.
 pub(crate) const FIRST_POSITION: Position = Position { index: 1, term: 1 };
 
@@ -44,7 +45,7 @@ pub(crate) enum LogError {
     /// The disk failed.
     #[error("the log cannot be {doing}: {reason}")]
     Io { doing: &'static str, reason: String },
-    /// The disk does not hold what was written.
+    /// The log's files do not contain the data that was written to them.
     #[error("the log is damaged: {0}")]
     Damaged(String),
 }
@@ -52,54 +53,61 @@ pub(crate) enum LogError {
 /// An ordered, durable list of entries, with Raft's term, vote and commit
 /// index.
 pub(crate) trait LogStore: Send + 'static {
-    /// Initial members of the group; `None` if the log was never initialized.
+    /// Returns the members with which the group was bootstrapped, or `None` if this log was never
+    /// initialized.
     fn initial_members(&self) -> Option<Members>;
 
-    /// Initializes a new log with these members, after [`FIRST`]. Durable on return.
+    /// Initializes a new log with the group's first members. The log's entries begin after
+    /// [`FIRST_POSITION`]. The change is durable when this method returns.
     fn initialize(&mut self, members: &Members) -> Result<(), LogError>;
 
-    /// Term, vote and commit index as last saved.
+    /// Returns Raft's hard state (the term, the vote and the commit index) as it was last saved.
     fn hard_state(&self) -> HardState;
 
-    /// Position before the first entry that is kept.
+    /// Returns the position up to which the log was truncated. The first entry in the log follows
+    /// this position.
     fn truncated_position(&self) -> Position;
 
-    /// Index of the last entry, or of [`LogStore::truncated`] if there is none.
+    /// Returns the index of the last entry. If the log is empty, returns the index of
+    /// [`LogStore::truncated_position`].
     fn last_index(&self) -> u64;
 
-    /// Saves entries (replacing any at the same or later indexes) and the hard
-    /// state. **Durable on return**: nothing may be acknowledged, sent or voted
-    /// before.
+    /// Saves `entries` and the hard state. The new entries replace all existing entries at the same
+    /// or later indexes. **The data is durable when this method returns.** The caller must not send
+    /// acknowledgements, votes or other messages that rely on the data before then.
     fn append(&mut self, entries: &[Entry], hard_state: &HardState) -> Result<(), LogError>;
 
-    /// Returns entries `low..high`, at most `max_bytes` of them but at least
-    /// one. Both ends must be inside the log.
+    /// Returns the entries with the indexes `low..high`, which must be inside the log. The result
+    /// is limited to `max_bytes`, but always has at least one entry.
     fn entries(&self, low: u64, high: u64, max_bytes: u64) -> Result<Vec<Entry>, LogError>;
 
-    /// Term of an entry inside the log or of its truncated position.
+    /// Returns the term of the entry at `index`. The index must be inside the log, or be the
+    /// position up to which the log was truncated.
     fn term(&self, index: u64) -> Result<u64, LogError>;
 
-    /// Drops entries up to and including `to`, which a durable state covers.
+    /// Deletes the entries up to and including `to`. A durable snapshot must already include those
+    /// entries.
     fn truncate(&mut self, to: Position) -> Result<(), LogError>;
 
-    /// Like [`LogStore::truncate`], and leaves no dropped entry in any file.
+    /// Deletes entries like [`LogStore::truncate`], and also ensures that no file still contains
+    /// the deleted entries.
     fn erase(&mut self, to: Position) -> Result<(), LogError> {
         self.truncate(to)
     }
 
-    /// Drops all entries and continues after `to`, the position of a received
-    /// snapshot. Durable on return.
+    /// Deletes all entries, so that the log continues after `to`, which is the position of a
+    /// received snapshot. The change is durable when this method returns.
     fn reset(&mut self, to: Position, hard_state: &HardState) -> Result<(), LogError>;
 
-    /// Size of the log on disk.
+    /// Returns the size of the log on disk, in bytes.
     fn size_bytes(&self) -> u64;
 
-    /// Records a clean close, so that the next open can require a complete end
-    /// of the log.
+    /// Records that the log was closed cleanly. The next start then treats an incomplete end of the
+    /// log as damage, and not as the result of a crash.
     fn close(&mut self) -> Result<(), LogError>;
 }
 
-/// Cuts a list of entries after `max_bytes`, keeping at least one.
+/// Shortens `entries` to a total size of at most `max_bytes`, but keeps at least one entry.
 fn truncate_to_bytes(entries: &mut Vec<Entry>, max_bytes: u64) {
     let mut bytes = 0u64;
     let fitting_count = entries
@@ -112,7 +120,7 @@ fn truncate_to_bytes(entries: &mut Vec<Entry>, max_bytes: u64) {
     entries.truncate(fitting_count.max(1));
 }
 
-/// Approximate size of an entry, for limits.
+/// Returns the approximate size of a log entry in bytes, which is exact enough for size limits.
 fn entry_bytes(entry: &Entry) -> u64 {
     (entry.data.len() + entry.context.len() + 32) as u64
 }
@@ -142,7 +150,7 @@ mod tests {
             assert_eq!(log.term(*index).unwrap(), *term, "{kind}: {index}");
         }
     }
-    /// Tests one implementation; `reopen` closes and reopens the log on disk.
+    /// Tests one implementation of the log. `reopen` simulates a restart by opening the log again.
     fn test_log_implementation<L: LogStore>(kind: &str, mut log: L, reopen: impl Fn(L) -> L) {
         assert_eq!(log.initial_members(), None, "{kind}: new");
         let members = Members::with_single_voter(3);
@@ -158,7 +166,7 @@ mod tests {
 
         log.append(&[entry(2, 2, 10), entry(3, 2, 0), entry(4, 2, 10)], &hard_state(2, 1)).unwrap();
         assert_log_entries(kind, &log, &[(2, 2), (3, 2), (4, 2)]);
-        // A vote without entries.
+        // Save a new term and vote without appending any entries.
         log.append(&[], &hard_state(3, 2)).unwrap();
         log = reopen(log);
         assert_eq!(log.hard_state(), hard_state(3, 2), "{kind}");
@@ -188,7 +196,8 @@ mod tests {
         log = reopen(log);
         assert_log_entries(kind, &log, &[(5, 4)]);
 
-        // A received snapshot: after the end of the log, then inside it.
+        // Reset the log as for a received snapshot: first to a position after the end of the log,
+        // and then to a position inside the log.
         log.reset(Position { index: 20, term: 5 }, &hard_state(6, 20)).unwrap();
         assert_log_entries(kind, &log, &[]);
         log = reopen(log);
@@ -224,7 +233,7 @@ mod tests {
         });
     }
 
-    /// The newest file of a log.
+    /// Returns the path of the newest log file in `dir`.
     fn newest_file(dir: &std::path::Path) -> std::path::PathBuf {
         let files = std::fs::read_dir(dir).unwrap().map(|file| file.unwrap().path());
         files.filter(|path| path.extension().is_some_and(|end| end == "raftlog")).max().unwrap()
@@ -235,7 +244,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let mut log = engine::EngineLog::open(dir.path()).unwrap();
         log.initialize(&Members::with_single_voter(1)).unwrap();
-        // A follower's commit index lags behind what it has acknowledged.
+        // Keep the commit index low, like a follower that has acknowledged entries but does not
+        // know yet that they are committed.
         for index in 2..10u64 {
             log.append(&[entry(index, 2, 500)], &hard_state(2, 1)).unwrap();
         }
@@ -266,7 +276,8 @@ mod tests {
         };
         log.append(&[entry(3, 2, 100_000)], &hard_state(2, 1)).unwrap();
         log.append(&[entry(4, 2, 10)], &hard_state(2, 1)).unwrap();
-        // Data read from the page cache may not be on the disk.
+        // Drop the log without closing it, as in a crash. The data that is read next may then exist
+        // only in the page cache.
         drop(log);
         let content = std::fs::read(newest_file(dir.path())).unwrap();
         assert!(is_written_by_a_start(), "in place");
@@ -285,7 +296,8 @@ mod tests {
         let mut log = engine::EngineLog::open(dir.path()).unwrap();
         log.initialize(&Members::with_single_voter(1)).unwrap();
         assert_eq!(log.entry_bytes_after(0), 0, "nothing was there when it was opened");
-        // Counted in pages of 1024 entries.
+        // The log counts its size in pages of 1024 entries, so write enough entries for several
+        // pages.
         let entries: Vec<_> = (2..=3000).map(|index| entry(index, 2, 10)).collect();
         log.append(&entries, &hard_state(2, 3000)).unwrap();
         drop(log);

@@ -1,32 +1,36 @@
-//! Distinguishes a torn end of the log from damage.
+//! Decides whether an unreadable end of the log was caused by a crash or by damage.
 //!
-//! After a crash the engine cuts its newest file at the first unreadable batch.
-//! It cannot tell an unfinished batch from one that was acknowledged and
-//! damaged later, and does not check whether complete batches follow. This
-//! module can: every batch has a mark with its ordinal, and batch `n + 2`
-//! exists only if batch `n + 1` was durable. So at most one complete mark may
-//! follow a cut, and it is the successor of the last one before it.
+//! After a crash, the engine truncates its newest file at the first unreadable batch. The engine
+//! cannot tell a *torn* batch, whose write never finished, from a batch that was acknowledged and
+//! damaged later. It also does not check whether complete batches follow.
 //!
-//! One case remains: after a crash, damage to the last batch looks like a torn
-//! write, and the batch is dropped. After a clean close it is detected, because
-//! the last ordinal is recorded.
+//! This module can tell the two cases apart. Every batch has a marker with the batch's number, and
+//! a batch is written only after the previous batch is durable. So after a crash, the truncated
+//! part contains at most one complete marker, and that marker directly follows the last marker that
+//! is kept.
+//!
+//! One case cannot be detected. After a crash, damage to the last batch looks like a torn write,
+//! and the batch is dropped. After a clean close, such damage is detected, because the number of
+//! the last batch was recorded.
 
 use crate::wire::{self, Kind};
 
-/// First bytes of every mark's body, used to find marks in raw files.
+/// The first bytes in the body of every batch marker. They are used to find the markers in raw log
+/// files.
 pub(super) const MAGIC: &[u8; 8] = b"skiffmrk";
 
-/// Length of a framed mark: version, kind, magic, four numbers, checksum.
+/// The length of an encoded batch marker in bytes. It consists of the version, the kind, the magic
+/// bytes, four numbers and the checksum.
 const MARKER_LEN: usize = 2 + 8 + 4 * 8 + 4;
 
-/// Damage that a cut would hide.
+/// Describes damage to the log that would go unnoticed if the engine truncated the file.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub(super) struct Damage(pub(super) String);
 
-/// Checks whether the newest file may be cut after batch `last_kept`.
-/// `newest_removed` is the newest batch whose mark would be lost, `closed_after_batch` the
-/// last one before a clean close.
+/// Checks whether the newest file may be truncated after batch `last_kept`. `newest_removed` is the
+/// newest batch whose marker the truncation would remove. If the log was closed cleanly,
+/// `closed_after_batch` is the last batch before the close.
 pub(super) fn check_truncation(
     last_kept: u64,
     newest_removed: Option<u64>,
@@ -44,8 +48,8 @@ pub(super) fn check_truncation(
     }
 }
 
-/// Checks that a log is complete which was closed cleanly after batch
-/// `closed_after_batch`.
+/// Checks that a log that was closed cleanly is still complete. Its last readable batch must be the
+/// batch after which it was closed.
 pub(super) fn check_complete_after_close(
     closed_after_batch: u64,
     last_readable: u64,
@@ -58,22 +62,26 @@ pub(super) fn check_complete_after_close(
     )))
 }
 
-/// Highest ordinal of all complete marks in `bytes`.
+/// Returns the highest batch number of all complete markers in `bytes`, or `None` if there is no
+/// marker.
 pub(super) fn highest_batch_number(bytes: &[u8]) -> Option<u64> {
     markers_from_end(bytes).map(|(_, batch_number)| batch_number).max()
 }
 
-/// An offset before which a file is durable: that of its second mark from the end.
+/// Returns an offset before which the log file is certainly durable. That is the offset of the
+/// second-to-last batch marker, or zero if there is no such marker.
 pub(super) fn durable_length(bytes: &[u8]) -> usize {
     markers_from_end(bytes).nth(1).map_or(0, |(offset, _)| offset)
 }
 
-/// Offsets and ordinals of the complete marks in `bytes`, from the end.
+/// Returns the offset and the batch number of each complete batch marker in `bytes`, from the last
+/// marker to the first.
 fn markers_from_end(bytes: &[u8]) -> impl Iterator<Item = (usize, u64)> {
     let read_marker = |offset: usize| {
         // The frame begins two bytes (version and kind) before the magic.
         let frame = bytes.get(offset.checked_sub(2)?..)?.get(..MARKER_LEN)?;
         let mut reader = wire::open_frame(Kind::HardState, frame).ok()?;
+        // Skip the magic bytes. The batch number follows them.
         reader.u64().ok()?;
         Some((offset, reader.u64().ok()?))
     };

@@ -1,4 +1,5 @@
-//! Input of a member: `request` has its queue's items, `peer` the messages of other members.
+//! Defines the inputs of a member. The module `request` has the requests in the driver's queue, and
+//! the module `peer` has the messages from other members.
 
 pub(crate) mod peer;
 pub(crate) mod request;

@@ -1,8 +1,8 @@
-//! Messages between members: those of Raft, and others that forward proposals
-//! and transfer snapshots.
+//! Defines and encodes the messages between members. Besides Raft's own messages, there are
+//! messages that forward proposals and transfer snapshots.
 //!
-//! Raft's types are encoded field by field, so that Protobuf never parses bytes
-//! from another machine.
+//! Raft's types are encoded field by field, so that the Protobuf library never parses bytes from
+//! another machine.
 
 use bytes::Bytes;
 use raft::eraftpb::{ConfState, Entry, EntryType, Message, MessageType, Snapshot};
@@ -14,51 +14,53 @@ use crate::wire::{Kind, Reader, WireError, frame, open_frame, put_bytes, put_u32
 /// A message from one member to another.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) enum PeerMessage {
-    /// A message of Raft. That of a snapshot holds only a summary of the state.
+    /// A message of the Raft protocol. Raft's snapshot message contains only a summary of the
+    /// state, and not the data.
     Raft(Box<Message>),
-    /// A proposal for the leader of `term`.
+    /// A proposal that a follower forwards to the leader.
     Forward(Forward),
-    /// Refusal of a forwarded change of members.
+    /// The leader's response that it has refused a forwarded membership change.
     Refused { seq: u64, refusal: Refusal },
-    /// Requests the records of a snapshot after a key; without a key from the
-    /// beginning.
+    /// Requests the next chunk of a snapshot. The chunk begins after the key `after`, or at the
+    /// first key if `after` is `None`.
     Pull { position: Position, after: Option<String> },
-    /// The requested records: framed entries in key order. `None` if the
-    /// snapshot does not exist any more.
+    /// A chunk of a snapshot, in response to a `Pull`. `records` contains encoded entries in key
+    /// order, or is `None` if the leader no longer has the snapshot.
     Chunk { position: Position, after: Option<String>, records: Option<Vec<Bytes>>, last: bool },
     /// Asks whether the sender, which has no leader, still belongs to the
     /// group.
     MembershipQuery,
-    /// Answers that it was removed, by the log up to `position`.
+    /// Tells the receiver that it was removed from the group. `position` is the point up to which
+    /// the sender has applied the log.
     Removed { position: Position },
 }
 
 /// A proposal forwarded to the leader.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Forward {
-    /// Term of the leader that may propose it. In a later term the sender knows
-    /// that it is lost.
+    /// The term in which the leader may propose this payload. Once a later term has begun, the
+    /// sender knows that an uncommitted proposal is lost.
     pub(crate) term: u64,
-    /// The sender's run, and an increasing number within the run, so that a
-    /// repeated message is not proposed twice.
+    /// A random number that identifies the sender's process. Together with the increasing `number`,
+    /// it identifies this message, so that a repeated message is not proposed twice.
     pub(crate) run: u64,
     pub(crate) number: u64,
-    /// The number of the batch or change within the run.
+    /// The sequence number that the sender's process gave to the batch or the membership change.
     pub(crate) seq: u64,
     pub(crate) payload: Payload,
 }
 
-/// Content of a proposal.
+/// The content of a proposal, which is either transactions or a membership change.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) enum Payload {
-    /// A framed batch.
+    /// An encoded batch of transactions.
     Batch(Bytes),
-    /// A framed [`Proposal`](crate::members::Proposal).
+    /// An encoded membership change; see [`Proposal`](crate::members::Proposal).
     Change(Bytes),
 }
 
 impl PeerMessage {
-    /// Frames the message.
+    /// Encodes the message as a frame with a checksum.
     pub(crate) fn encode(&self) -> Vec<u8> {
         frame(Kind::Peer, |out| match self {
             Self::Raft(message) => {
@@ -150,8 +152,8 @@ impl PeerMessage {
     }
 }
 
-/// Raft messages that are sent to other members, with their numbers on the
-/// wire. All others are local to a process.
+/// The types of Raft messages that are sent to other members, each with the number that encodes it.
+/// All other types are used only inside one process.
 const PEER_MESSAGE_TYPES: [(u8, MessageType); 12] = [
     (1, MessageType::MsgAppend),
     (2, MessageType::MsgAppendResponse),
@@ -173,7 +175,8 @@ pub(crate) fn is_sent_to_peers(kind: MessageType) -> bool {
 }
 
 fn put_raft_message(out: &mut Vec<u8>, message: &Message) {
-    // A kind without a number is written as zero, which every reader refuses.
+    // A message type that must not be sent to peers is encoded as zero, which every decoder
+    // rejects.
     let kind = PEER_MESSAGE_TYPES.iter().find(|(_, kind)| *kind == message.get_msg_type());
     out.push(kind.map_or(0, |(tag, _)| *tag));
     for number in [
@@ -262,7 +265,8 @@ fn read_log_entry(reader: &mut Reader<'_>) -> Result<Entry, WireError> {
     let mut entry = Entry::default();
     entry.set_entry_type(match reader.u8()? {
         0 => EntryType::EntryNormal,
-        // The first version is never written.
+        // Type 1 is Raft's old `EntryConfChange`. Skiff never creates such entries, so type 1 is
+        // rejected.
         2 => EntryType::EntryConfChangeV2,
         _ => return Err(WireError::Invalid("unknown kind of log entry")),
     });

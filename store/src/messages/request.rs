@@ -1,4 +1,5 @@
-//! Requests to the one writer of a store: the driver, or the task that talks to etcd.
+//! Defines the requests to the store's single writer. That writer is the driver thread, or the task
+//! that talks to etcd if the store runs on etcd.
 
 use tokio::sync::oneshot;
 
@@ -10,26 +11,27 @@ use crate::view::Snapshot;
 /// Capacity of the request queue. When it is full, clients and peers wait.
 pub(crate) const QUEUE_CAPACITY: usize = 4096;
 
-/// Channel for the answer to a request.
+/// The channel on which the response to a request is sent.
 pub(crate) type Reply<T> = oneshot::Sender<Result<T, StoreError>>;
 
-/// Requests of clients and peers to the driver.
+/// A request that a client or another member sends to the driver.
 pub(crate) enum Request {
-    /// An encoded transaction.
+    /// Commits an encoded transaction.
     Commit { txn: Vec<u8>, reply: Reply<Committed> },
-    /// Requests a snapshot that holds everything acknowledged before.
+    /// Requests a snapshot that includes all writes that were acknowledged before this request.
     Read { reply: Reply<Snapshot> },
-    /// A change of members, answered with the member's id.
+    /// Changes the group's members. The response is the id of the affected member.
     Change { change: Change, reply: Reply<u64> },
-    /// A message from another member.
+    /// Delivers a message from another member.
     Step { from: u64, message: PeerMessage },
     /// Reports that another member cannot be reached.
     Unreachable { id: u64 },
-    /// Transfers the leadership, if this member leads.
+    /// Transfers the leadership, if this member is the leader. The response tells whether a
+    /// transfer has started.
     HandOver { begun_tx: oneshot::Sender<bool> },
-    /// Replaces all files by new ones, for a new encryption key.
+    /// Rewrites all of the member's files, so that they use only the current encryption key.
     Rewrite { reply: Reply<()> },
-    /// Runs a turn, which collects the result of a checkpoint.
+    /// Wakes the driver, so that it collects the result of a finished checkpoint.
     Wake,
     /// Saves the state and stops the driver.
     Close { reply: Reply<()> },

@@ -1,8 +1,10 @@
-//! Addresses of a member's peers, and the check of their greetings.
+//! Keeps the addresses of a member's peers, and checks the greeting with which a peer opens a
+//! stream.
 //!
-//! The group knows an address for each member, and a peer names its own in its
-//! greeting, which takes precedence. So an address may change while there is no
-//! leader, and a new member can answer before it knows the other members.
+//! An address has two sources. The group records an address for each member, and each peer
+//! announces its own address in its greeting. The announced address takes precedence. So an address
+//! can change even while there is no leader, and a new member can respond before it knows the other
+//! members.
 
 use std::collections::HashMap;
 
@@ -11,19 +13,20 @@ use crate::members::{Contact, Members};
 #[cfg(test)]
 use crate::sim::planted::{PlantedBug, is_planted};
 
-/// Addresses that one member knows.
+/// The addresses at which one member can reach the other members.
 #[derive(Default)]
 pub(crate) struct AddressBook {
     member: u64,
     group: u64,
-    /// Addresses by id, as recorded by the group.
+    /// The address that the group has recorded for each member, by member id.
     recorded: HashMap<u64, String>,
-    /// Addresses by id, as announced by the members themselves.
+    /// The address that each member has announced in its greeting, by member id.
     announced: HashMap<u64, String>,
 }
 
 impl AddressBook {
-    /// An address book that begins with these new addresses of peers.
+    /// Creates an address book. `moved` has the ids and new addresses of peers whose addresses have
+    /// changed.
     pub(crate) fn new(moved: impl IntoIterator<Item = (u64, String)>) -> Self {
         Self { announced: moved.into_iter().collect(), ..Self::default() }
     }
@@ -41,8 +44,8 @@ impl AddressBook {
         Greeting { group: self.group, from: self.member, to, contact }
     }
 
-    /// Checks the greeting of a peer and notes its address. The error says why the
-    /// peer is refused.
+    /// Checks a peer's greeting, and records the address that the peer announces. If the peer is
+    /// refused, the error explains why.
     pub(crate) fn accept_greeting(&mut self, greeting: &Greeting) -> Result<(), PeerError> {
         let Greeting { group, from, to, contact } = greeting;
         if *to != self.member || from == to {
@@ -51,8 +54,8 @@ impl AddressBook {
                 self.member
             )));
         }
-        // A new member does not know its group yet, and accepts that of the first
-        // peer.
+        // A new member does not know its group's number yet, so it adopts the number from the first
+        // peer that connects.
         if self.recorded.is_empty() && self.group == 0 {
             self.group = *group;
         }
@@ -72,10 +75,12 @@ impl AddressBook {
         Ok(())
     }
 
-    /// Takes over the addresses that the group has recorded.
+    /// Updates the address book with the addresses that the group has recorded, and forgets removed
+    /// members.
     pub(crate) fn update_members(&mut self, members: &Members) {
         if members.ids().is_empty() {
-            // Not a member yet: only peers that have connected are known.
+            // This member is still joining and has no list of members. Keep the addresses of the
+            // peers that have connected to it.
             return;
         }
         self.group = members.group;

@@ -27,12 +27,13 @@ impl std::fmt::Debug for MemoryNetwork {
     }
 }
 
-// The released type has both traits, which `parking_lot` does not pass on.
+// `MemoryNetwork` is a public type, and must keep both traits for compatibility with earlier
+// releases. The mutex from `parking_lot` does not provide them automatically.
 impl std::panic::UnwindSafe for MemoryNetwork {}
 impl std::panic::RefUnwindSafe for MemoryNetwork {}
 
 impl MemoryNetwork {
-    /// Cuts a member off from all others.
+    /// Disconnects member `id` from all other members.
     pub fn cut(&self, id: u64) {
         self.0.lock().disconnected.insert(id);
     }
@@ -42,7 +43,7 @@ impl MemoryNetwork {
         self.0.lock().disconnected.clear();
     }
 
-    /// Transport of member `id`.
+    /// Returns the transport through which member `id` uses this network.
     pub(crate) fn transport_for(&self, id: u64) -> Arc<dyn Transport> {
         Arc::new(MemoryTransport { id, network: self.clone() })
     }
@@ -63,7 +64,7 @@ impl Transport for MemoryTransport {
         let state = self.network.0.lock();
         let is_connected = |id: u64| !state.disconnected.contains(&id);
         let request_queue_of = |id: u64| state.members.get(&id).and_then(WeakSender::upgrade);
-        // Encoded and decoded, as on a real network.
+        // Encode and decode the message, as a real network transport would.
         let message = match PeerMessage::decode(&message.encode()) {
             Ok(message) if is_connected(self.id) && is_connected(to) => message,
             Ok(_) => {
@@ -78,7 +79,8 @@ impl Transport for MemoryTransport {
             }
         };
         if let Some(receiver_queue) = request_queue_of(to) {
-            // A full queue loses the message, as a network would.
+            // If the receiver's queue is full, the message is lost, as it could be on a real
+            // network.
             let _ = receiver_queue.try_send(Request::Step { from: self.id, message });
         }
     }

@@ -1,9 +1,9 @@
-//! Transport between members: the interface, an implementation over TLS, and a
-//! fake in memory.
+//! Defines the transport that carries messages between members. One implementation uses TLS, and
+//! another works in memory for tests.
 //!
-//! A transport may lose messages, never alter them. It has one ordered stream
-//! per peer with a bounded queue; messages that do not fit are lost, and Raft
-//! sends them again.
+//! A transport may lose messages, but it never alters them. It has one ordered stream with a
+//! bounded queue for each peer. Messages that do not fit into the queue are lost, and Raft sends
+//! them again.
 
 pub(crate) mod address_book;
 pub(crate) mod memory;
@@ -17,17 +17,18 @@ use crate::messages::request::Request;
 
 /// Carries messages to other members.
 pub(crate) trait Transport: Send + Sync {
-    /// Starts the transport of `member`; messages from others go to `requests`.
+    /// Starts the transport for the member with the id `member`. Messages from other members are
+    /// delivered to `requests`.
     fn start(&self, member: u64, requests: WeakSender<Request>);
 
-    /// Sends a message, or loses it. Never blocks.
+    /// Sends a message to member `to`. The message may be lost, but the call never blocks.
     fn send(&self, to: u64, message: PeerMessage);
 
-    /// Updates the members and their addresses.
+    /// Tells the transport about the group's current members and their addresses.
     fn update_members(&self, members: &Members);
 }
 
-/// Transport of a group of one, without peers.
+/// The transport for a store that has no peers. It drops all messages.
 pub(crate) struct NoPeersTransport;
 
 impl Transport for NoPeersTransport {

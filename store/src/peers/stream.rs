@@ -1,13 +1,14 @@
-//! Transport over TLS: one outgoing stream to each member, one incoming from
-//! each.
+//! Carries messages between members over TLS. A member has one outgoing stream to each peer, and
+//! one incoming stream from each peer.
 //!
-//! A stream begins with a greeting: group, sender, receiver and the sender's
-//! address. Messages follow, each after its length. A stream is opened for the
-//! first message and stays open. Messages that cannot be sent are lost, and
-//! Raft is told: after an outage they would be outdated anyway.
+//! A stream begins with a *greeting*, which specifies the group, the sender, the receiver and the
+//! sender's address. The messages follow, each prefixed with its length. A stream is opened when
+//! the first message is sent, and then stays open. Messages that cannot be sent are dropped,
+//! because they would be outdated after an outage anyway. Raft is told that the peer is
+//! unreachable.
 //!
-//! Certificates authenticate peers before a stream gets here. `address_book`
-//! checks their greetings.
+//! Peers are authenticated by their certificates before a stream reaches this module. The module
+//! `address_book` checks their greetings.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -28,18 +29,21 @@ use crate::messages::peer::PeerMessage;
 use crate::messages::request::Request;
 use crate::wire::{self, Kind, WireError, put_u64};
 
-/// Capacity of a stream's queue. Further messages are lost.
+/// The number of messages that can wait to be sent to one peer. Further messages are dropped.
 const QUEUE_CAPACITY: usize = 1024;
 
-/// Maximum size of a message: a full batch, or a chunk with one large record.
+/// The maximum size of a message in bytes. It allows for a full batch of transactions, or a
+/// snapshot chunk with one large record.
 const MAX_MESSAGE_BYTES: u32 = 64 << 20;
 
-/// Election time-outs for a connection, and for the handshake and greeting on it.
+/// The time allowed for a TCP connection to be established, as a multiple of the election timeout.
+/// The next constant does the same for the TLS handshake and the greeting.
 const CONNECT_TIMEOUT_FACTOR: u32 = 1;
 const GREETING_TIMEOUT_FACTOR: u32 = 5;
 
-/// Election time-outs for unacknowledged bytes. Without a limit TCP would keep a stream
-/// through a partition, and continue only long after its end.
+/// A stream is closed if sent data stays unacknowledged for this many election timeouts. Without
+/// this limit, TCP would keep the stream open during a network partition, and would resume only
+/// long after the partition has ended.
 const UNACKNOWLEDGED_TIMEOUT_FACTOR: u32 = 2;
 
 /// Pause before the next attempt to reach a peer.
@@ -51,11 +55,11 @@ pub struct PeerConfig {
     /// Address and name of this member. Its certificate must be valid for the
     /// host in the address.
     pub contact: Contact,
-    /// TLS settings with this member's certificate and the group's CA. Its ALPN
-    /// names the protocol.
+    /// The TLS settings, with this member's certificate and the group's CA. Their ALPN value must
+    /// specify the protocol between members.
     pub tls: Arc<rustls::ClientConfig>,
-    /// New addresses of peers that the group does not know yet, by id. A peer's
-    /// own statement takes precedence.
+    /// The ids and new addresses of peers that have moved, if the group has not recorded those
+    /// addresses yet. An address that a peer announces itself takes precedence.
     pub moved: Vec<(u64, String)>,
 }
 
@@ -71,19 +75,19 @@ pub enum PeerError {
     /// The connection broke.
     #[error("the stream broke: {0}")]
     Io(#[from] std::io::Error),
-    /// The peer sent something that is not a message.
+    /// The peer sent data that is not a valid message.
     #[error("the peer sent something else: {0}")]
     Message(String),
-    /// The greeting is for another member or group.
+    /// The peer's greeting is meant for a different member or a different group.
     #[error("{0}")]
     Greeting(String),
-    /// A newer stream of the same peer has replaced it, or the store has
-    /// closed.
+    /// The same peer has opened a newer stream, or the store has been closed.
     #[error("the stream is not needed any more")]
     Replaced,
 }
 
-/// First frame of a stream.
+/// The first frame on a stream between members. It identifies the group, the sender and the
+/// intended receiver.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Greeting {
     pub(crate) group: u64,
@@ -119,10 +123,10 @@ impl Greeting {
     }
 }
 
-/// Streams between one member and its peers.
+/// The transport that connects one member to its peers through TLS streams.
 pub(crate) struct Streams {
     config: PeerConfig,
-    /// The configured election time-out.
+    /// The configured election timeout, from which the network timeouts are derived.
     election_timeout: Duration,
     runtime: Handle,
     state: Mutex<StreamsState>,
@@ -133,11 +137,13 @@ struct StreamsState {
     requests: Option<mpsc::WeakSender<Request>>,
     addresses: AddressBook,
     links: HashMap<u64, OutgoingLink>,
-    /// Closes the incoming stream of a member when a newer one arrives.
+    /// One sender for each incoming stream, by the peer's id. Dropping the sender closes the
+    /// stream, for example when the same peer opens a newer stream.
     incoming: HashMap<u64, oneshot::Sender<()>>,
 }
 
-/// Queue of an outgoing stream. Dropping it ends the stream's task.
+/// The handle of an outgoing stream, with its message queue. Dropping the handle stops the stream's
+/// task.
 struct OutgoingLink {
     address: String,
     messages_tx: mpsc::Sender<PeerMessage>,
@@ -150,12 +156,13 @@ impl Streams {
         Self { config, election_timeout, runtime: Handle::current(), state }
     }
 
-    /// The address at which a peer is reached.
+    /// Returns the address of `peer`, or `None` if the address is unknown.
     pub(crate) fn address(&self, peer: u64) -> Option<String> {
         self.state.lock().addresses.address(peer).map(str::to_owned)
     }
 
-    /// Serves an incoming stream of an authenticated peer.
+    /// Reads messages from an authenticated peer's stream, and passes them to the driver until the
+    /// stream ends.
     pub(crate) async fn accept(
         &self,
         mut stream: impl AsyncRead + AsyncWrite + Unpin,
@@ -166,14 +173,16 @@ impl Streams {
         let greeting = Greeting::decode(&first_frame)
             .map_err(|error| PeerError::Message(error.to_string()))?;
         let from = greeting.from;
-        // This changes the driver's address book on the caller's task.
+        // This call changes the address book, which the driver also uses. So a panic here must be
+        // fatal for the process, even though the call runs on the caller's task.
         let (requests, replaced) = skiff_panics::fatal(|| self.register_incoming_stream(greeting))?;
         let serve = async {
             loop {
                 let frame = read_frame(&mut stream).await?;
                 let message = PeerMessage::decode(&frame)
                     .map_err(|error| PeerError::Message(error.to_string()))?;
-                // A full queue makes the peer wait.
+                // If the driver's queue is full, the send below waits, which also slows down the
+                // peer.
                 let Some(requests) = requests.upgrade() else { return Err(PeerError::Replaced) };
                 if requests.send(Request::Step { from, message }).await.is_err() {
                     return Err(PeerError::Replaced);
@@ -186,7 +195,8 @@ impl Streams {
         }
     }
 
-    /// Checks a greeting, and replaces an older stream of the same peer.
+    /// Checks a peer's greeting, and closes any older stream from the same peer. Returns the
+    /// driver's queue, and a receiver that completes when the new stream must close.
     fn register_incoming_stream(
         &self,
         greeting: Greeting,
@@ -245,7 +255,7 @@ impl Transport for Streams {
     }
 }
 
-/// The task of one outgoing stream.
+/// The data of the task that connects to one peer and sends messages to it.
 struct OutgoingStream {
     greeting: Vec<u8>,
     to: u64,
@@ -256,7 +266,8 @@ struct OutgoingStream {
 }
 
 impl OutgoingStream {
-    /// Sends messages until the queue is closed.
+    /// Sends the queued messages to the peer, and reconnects after failures. Returns when the queue
+    /// is closed.
     async fn run(self, mut messages_rx: mpsc::Receiver<PeerMessage>) {
         let mut reachable = true;
         while let Some(first) = messages_rx.recv().await {
@@ -278,10 +289,12 @@ impl OutgoingStream {
                 tracing::info!(member = self.to, address = self.address, %error, "not reached");
             }
             if let Some(requests) = self.requests.upgrade() {
-                // If the queue is full, the next failure reports it.
+                // If the driver's queue is full, skip this report. The next failure reports the
+                // unreachable peer again.
                 let _ = requests.try_send(Request::Unreachable { id: self.to });
             }
             tokio::time::sleep(RECONNECT_DELAY).await;
+            // Discard the messages that were queued during the outage, because they are outdated.
             while messages_rx.try_recv().is_ok() {}
         }
     }
@@ -302,7 +315,8 @@ impl OutgoingStream {
         timeout(self.election_timeout * GREETING_TIMEOUT_FACTOR, greet).await?
     }
 
-    /// Sends messages until the stream breaks, or the queue is closed (`Ok`).
+    /// Sends `first` and all further queued messages on `stream`. Returns `Ok` when the queue is
+    /// closed, and an error if the stream breaks.
     async fn send_messages(
         &self,
         stream: TlsStream<TcpStream>,
@@ -325,8 +339,8 @@ impl OutgoingStream {
             to_peer.shutdown().await?;
             Ok(())
         };
-        // The peer sends nothing on this stream, so a completed read means that
-        // it has ended.
+        // The peer never sends data on this stream. So if a read completes, the peer has closed the
+        // stream or is faulty.
         let closed = async {
             let read = from_peer.read_u8().await;
             read.map(|_| PeerError::Message("data on a one-way stream".into()))
@@ -339,7 +353,8 @@ impl OutgoingStream {
 }
 
 async fn write_frame(stream: &mut (impl AsyncWrite + Unpin), frame: &[u8]) -> std::io::Result<()> {
-    // One write, so that the length does not become a separate TLS record.
+    // Send the length and the frame in one write, so that the length does not become a separate TLS
+    // record.
     let mut bytes = Vec::with_capacity(4 + frame.len());
     bytes.extend_from_slice(&(frame.len() as u32).to_le_bytes());
     bytes.extend_from_slice(frame);
@@ -351,7 +366,7 @@ async fn read_frame(stream: &mut (impl AsyncRead + Unpin)) -> Result<Vec<u8>, Pe
     if len > MAX_MESSAGE_BYTES {
         return Err(PeerError::Message(format!("a message of {len} bytes")));
     }
-    // Read through `take`, so that a wrong length costs no memory up front.
+    // Let the buffer grow as data arrives, so that a wrong length cannot cause a large allocation.
     let mut frame = Vec::new();
     stream.take(u64::from(len)).read_to_end(&mut frame).await?;
     if frame.len() < len as usize {

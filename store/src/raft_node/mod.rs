@@ -1,27 +1,30 @@
-//! Raft node of one member: the crate `raft` on top of a [`LogStore`].
+//! Runs the Raft protocol for one member, with the crate `raft` on top of a [`LogStore`].
 //!
-//! The crate implements the protocol. Time is divided into *terms*, each with at most one leader,
-//! whom a majority of the voters has elected. The leader appends proposals to its log and sends
-//! them to the followers. An entry of the leader's term is *committed* once a majority has saved
-//! it, and so are all entries before it. A committed entry is never lost or replaced, because a
-//! member votes only for a candidate whose log is at least as new as its own.
+//! All members must apply the same writes in the same order, even if some of them crash or lose
+//! their connection. Raft solves this problem with a replicated log. Time is divided into *terms*.
+//! Each term has at most one leader, which a majority of the voters has elected. The leader appends
+//! proposals to its log and sends them to the followers. An entry of the leader's term is
+//! *committed* once a majority has saved it, and so are all entries before it. A committed entry is
+//! never lost or replaced, because a member votes only for a candidate whose log is at least as new
+//! as the member's own log.
 //!
-//! The crate does no I/O. It collects its work in a `Ready`, and [`RaftNode::handle_ready`] does
-//! that work so that these invariants hold:
+//! The crate `raft` does no I/O. It collects its work in a `Ready`, and [`RaftNode::handle_ready`]
+//! does that work in an order that keeps these invariants:
 //!
-//! - A vote is durable before it is sent, so no member votes twice in a term.
-//! - An entry is durable before it is acknowledged. A leader may send it while its own disk is
-//!   still writing, and counts itself towards the majority only afterwards.
-//! - The commit that removes one of two voters is durable before anybody hears of it. That voter
-//!   may be erased at once, and the other could not commit the removal again after a crash.
+//! - A vote is on disk before it is sent, so no member votes twice in a term.
+//! - An entry is on disk before it is acknowledged. A leader may send an entry while its own disk
+//!   is still writing, but it counts itself towards the majority only afterwards.
+//! - If one of two voters is removed, the commit index of the removal is on disk before anybody
+//!   learns of it. The removed voter may be erased immediately, and after a crash the remaining
+//!   voter could not commit the removal again.
 //! - Only committed entries are applied, in the order of the log.
 //! - `Leadership::is_leader` is set only after the leader has applied an entry of its own term.
-//! - After an error from the log the node is unusable, and the caller ends the process.
+//! - After an error from the log, the node is unusable, and the caller must exit the process.
 //!
-//! The node has no clock, network or randomness of its own: ticks, messages,
-//! campaigns and the seed of its election timeouts come from the caller, so
-//! that a simulation can drive it. A group of one needs no ticks: it campaigns
-//! once at its start and leads until it ends.
+//! The node has no clock, network or randomness of its own, so that a simulation can drive it. The
+//! caller provides the ticks, the messages, the order to start an election, and the seed for the
+//! election timeouts. A group with one member needs no ticks. That member elects itself at its
+//! start, and leads until it stops.
 
 mod storage;
 
@@ -38,26 +41,28 @@ use crate::members::{Change, Members, Proposal, Refusal};
 use crate::types::{Leadership, StoreError};
 use storage::{RaftStorage, tracing_logger};
 
-/// Bytes of entries fetched from the log at once.
+/// The maximum total size of the committed entries that Raft reads from the log at once.
 const MAX_COMMITTED_BYTES_PER_READY: u64 = 16 << 20;
 
-/// Bytes of proposals accepted before they are committed.
+/// The maximum total size of the proposals that a leader has accepted but not committed yet.
 const MAX_UNCOMMITTED_BYTES: u64 = 64 << 20;
 
-/// Bytes of entries in one message; an entry above it has a message of its own.
+/// The maximum total size of the log entries in one message. A larger entry is sent alone.
 const MAX_MESSAGE_BYTES: u64 = 1 << 20;
 
-/// Maximum number of messages with entries that a follower has not answered.
+/// The maximum number of unacknowledged messages with log entries that a leader sends to one
+/// follower.
 const MAX_INFLIGHT_MESSAGES: usize = 64;
 
-/// Ticks (of 100 ms) between a leader's heartbeats.
+/// The number of ticks between two heartbeats of a leader. A tick is 100 ms.
 pub(crate) const HEARTBEAT_TICKS: usize = 2;
 
-/// Steps of Raft's election clock in one election time-out. By default each tick is a step.
+/// Raft's election clock advances in steps. This is the number of steps in one election timeout.
+/// With the default timeout, each tick is one step.
 const STEPS_PER_TIMEOUT: u64 = 10;
 
-/// Steps without contact after which a leader steps down, and a follower grants
-/// its vote to another member.
+/// After this many steps of the election clock without contact, a leader steps down, and a follower
+/// is willing to vote for another member.
 const ELECTION_STEPS: usize = 7;
 
 /// The minimum number of steps without a leader after which a follower starts an election. It is
@@ -69,31 +74,37 @@ const MIN_CAMPAIGN_STEPS: usize = 8;
 /// a lost leader is replaced within a second.
 const MAX_CAMPAIGN_STEPS: usize = 12;
 
-/// Raft's state of one member.
+/// One member's instance of the Raft protocol, together with its log.
 pub(crate) struct RaftNode<L: LogStore> {
+    /// The protocol's implementation from the crate `raft`.
     raw: RawNode<RaftStorage<L>>,
-    /// Newest term in which this member led and applied an entry of its own.
-    /// From then on it knows everything that was ever committed.
+    /// The newest term in which this member was the leader and applied an entry of that term. Such
+    /// a leader has applied everything that earlier leaders have committed.
     applied_own_term: u64,
+    /// The seed from which the random part of the election timeout is derived.
     seed: u64,
-    /// Progress of the election clock towards its next step.
+    /// The progress of the election clock towards its next step. Each tick adds
+    /// `STEPS_PER_TIMEOUT`, and a step is due when the sum reaches the election timeout in ticks.
     partial_step: u64,
 }
 
-/// Results of one `Ready`.
+/// The work that remains for the caller after the node has handled a `Ready`.
 #[derive(Default)]
 pub(crate) struct ReadyOutput {
-    /// A snapshot that has replaced log and state.
+    /// The position of the leader's snapshot, if one has replaced the log and the saved state.
     pub(crate) restored: Option<Position>,
-    /// Entries to apply, in order. The caller confirms with [`RaftNode::advance_apply`].
+    /// The committed entries, which the caller must apply in order. Afterwards it must call
+    /// [`RaftNode::advance_apply`].
     pub(crate) committed: Vec<Entry>,
-    /// Reads that may be answered as soon as their index is applied.
+    /// Raft's responses to read index queries. A read may be answered as soon as its index is
+    /// applied.
     pub(crate) reads: Vec<ReadState>,
 }
 
-/// Callbacks for one `Ready`, in the order of their calls.
+/// The callbacks that the Raft node uses while it handles a `Ready`.
 pub(crate) trait ReadyHandler<L> {
-    /// Sends a message. Everything that it promises is durable.
+    /// Sends a message to another member. Any vote or log entry that the message acknowledges is
+    /// already on disk.
     fn send(&mut self, message: Message);
 
     /// Called before new entries or votes are written to the log and synced.
@@ -102,8 +113,9 @@ pub(crate) trait ReadyHandler<L> {
     /// Called after the write to the log has been synced.
     fn after_log_sync(&mut self) {}
 
-    /// Replaces state and log by the received snapshot at `position`, durably:
-    /// a crash in between leaves one or the other as a whole.
+    /// Replaces the saved state and the log with the received snapshot at `position`, and returns
+    /// the snapshot's members. After a crash, the disk contains either the whole old state or the
+    /// whole snapshot.
     fn restore_snapshot(
         &mut self,
         log: &mut L,
@@ -112,11 +124,14 @@ pub(crate) trait ReadyHandler<L> {
     ) -> Result<Members, LogError>;
 }
 
-/// Result of a committed change of members.
+/// The result of applying a committed membership change.
 pub(crate) struct MembershipChangeOutcome {
+    /// The group's members after the log entry.
     pub(crate) members: Members,
-    /// `None` when Raft itself ended a joint configuration.
+    /// The proposal that requested the change. It is `None` if Raft itself wrote the entry to leave
+    /// a joint configuration, in which both the old and the new voters decide.
     pub(crate) proposal: Option<Proposal>,
+    /// The reason why the change was refused, or `None` if it took effect.
     pub(crate) refused: Option<Refusal>,
 }
 
@@ -126,8 +141,8 @@ pub(crate) struct MembershipChangeOutcome {
 pub(crate) struct ProposalDropped(String);
 
 impl<L: LogStore> RaftNode<L> {
-    /// Creates the node of member `id` from its log and applied index (not
-    /// beyond the end of the log).
+    /// Creates the Raft node of the member `id` from its log. `applied` is the index of the last
+    /// applied entry, and must not be beyond the end of the log.
     pub(crate) fn new(
         id: u64,
         log: L,
@@ -142,15 +157,17 @@ impl<L: LogStore> RaftNode<L> {
             heartbeat_tick: HEARTBEAT_TICKS,
             min_election_tick: MIN_CAMPAIGN_STEPS,
             max_election_tick: MAX_CAMPAIGN_STEPS,
-            // A leader that hears from no majority steps down.
+            // A leader steps down if it does not hear from a majority.
             check_quorum: true,
-            // A member that was cut off cannot depose a working leader with a higher term.
+            // A candidate first asks whether it could win. So a member that was disconnected cannot
+            // force a working leader to step down by raising the term.
             pre_vote: true,
             max_size_per_msg: MAX_MESSAGE_BYTES,
             max_inflight_msgs: MAX_INFLIGHT_MESSAGES,
             max_uncommitted_size: MAX_UNCOMMITTED_BYTES,
             max_committed_size_per_ready: MAX_COMMITTED_BYTES_PER_READY,
-            // A majority confirms each read. Leases would depend on the members' clocks.
+            // A majority confirms each read. The alternative, leader leases, would depend on the
+            // members' clocks.
             read_only_option: ReadOnlyOption::Safe,
             ..Config::default()
         };
@@ -169,14 +186,16 @@ impl<L: LogStore> RaftNode<L> {
         result.map_err(|error| LogError::Damaged(format!("cannot campaign: {error}")))
     }
 
-    /// Notes that a tick has passed, while the election time-out is `election_timeout` ticks.
+    /// Advances Raft's clocks by one tick. `election_timeout` is the current election timeout in
+    /// ticks.
     ///
-    /// Raft's time-outs are fixed, so a longer one slows its election clock down. Heartbeats keep
-    /// their pace, because the followers' time-outs may still be short.
+    /// The timeouts of the crate `raft` are fixed. To get a longer election timeout, this function
+    /// lets the election clock skip some ticks. Heartbeats keep their normal interval, because the
+    /// followers' timeouts may still be short.
     pub(crate) fn tick(&mut self, election_timeout: u64) {
         self.partial_step += STEPS_PER_TIMEOUT;
         if self.partial_step >= election_timeout {
-            // A full step: both the heartbeat clock and the election clock advance.
+            // A step is due, so advance both the heartbeat clock and the election clock.
             self.partial_step %= election_timeout;
             self.raw.tick();
         } else {
@@ -190,20 +209,21 @@ impl<L: LogStore> RaftNode<L> {
         self.derandomize_timeout();
     }
 
-    /// Takes a message from another member.
+    /// Passes a message from another member to Raft.
     pub(crate) fn step(&mut self, message: Message) {
-        // Raft refuses messages of removed members and of past terms. They need
-        // no answer.
+        // Raft rejects messages from removed members and from past terms. The sender needs no
+        // response.
         if let Err(error) = self.raw.step(message) {
             tracing::debug!(%error, "a message was not taken");
         }
         self.derandomize_timeout();
     }
 
-    /// Fails if a leader's heartbeat shows that this member has lost entries.
+    /// Fails if a leader's heartbeat shows that this member has lost log entries.
     ///
-    /// A heartbeat commits only entries that its receiver has acknowledged in the same term.
-    /// Raft relies on that: it panics if they are missing, and commits any others in their place.
+    /// A heartbeat commits only entries that its receiver has acknowledged in the same term. The
+    /// crate `raft` relies on this rule. It panics if those entries are missing, and if the log has
+    /// different entries at their indexes, it commits the wrong entries.
     pub(crate) fn check_heartbeat(&self, message: &Message) -> Result<(), StoreError> {
         let is_heartbeat = message.get_msg_type() == MessageType::MsgHeartbeat;
         if !is_heartbeat || message.commit <= self.commit_index() {
@@ -226,9 +246,9 @@ impl<L: LogStore> RaftNode<L> {
         Ok(())
     }
 
-    /// Replaces the random election timeout, which Raft draws whenever its role
-    /// or term changes, by one derived from seed, member and term. So a run can
-    /// be repeated.
+    /// Makes the election timeout deterministic, so that a simulation can be repeated. Raft picks a
+    /// random timeout whenever its role or term changes. This function replaces that timeout with a
+    /// hash of the seed, the member's id and the term.
     fn derandomize_timeout(&mut self) {
         let raft = &mut self.raw.raft;
         let mut hash = self.seed;
@@ -241,12 +261,13 @@ impl<L: LogStore> RaftNode<L> {
         raft.set_randomized_election_timeout(MIN_CAMPAIGN_STEPS + extra_steps);
     }
 
-    /// Proposes an entry. Only a leader accepts it.
+    /// Proposes a log entry that contains `data`. Fails unless this member is the leader.
     pub(crate) fn propose(&mut self, data: Bytes) -> Result<(), ProposalDropped> {
         self.propose_entry(Entry { data, ..Entry::default() })
     }
 
-    /// Proposes a change of members. Only a leader accepts it, one at a time.
+    /// Proposes a membership change. Fails unless this member is the leader and no other change is
+    /// in progress.
     pub(crate) fn propose_change(
         &mut self,
         proposal: &Proposal,
@@ -278,9 +299,8 @@ impl<L: LogStore> RaftNode<L> {
         self.raw.raft.step(message).map_err(|error| ProposalDropped(error.to_string()))
     }
 
-    /// Requests the index from which on a read is current. Raft drops the
-    /// request silently while no leader has committed in its term, so the
-    /// caller retries.
+    /// Asks Raft for the log index that must be applied before a read is up to date. Raft silently
+    /// drops the query until a leader has committed an entry in its term, so the caller must retry.
     pub(crate) fn read_index(&mut self, context: Vec<u8>) {
         self.raw.read_index(context);
     }
@@ -341,8 +361,8 @@ impl<L: LogStore> RaftNode<L> {
         Ok(output)
     }
 
-    /// Saves the commit index if it has passed the removal of one of two voters. Raft hands out
-    /// only committed entries that are in the log already.
+    /// Saves the commit index immediately if one of the `committed` entries removes one of two
+    /// voters. After a crash, the remaining voter could not commit that entry again on its own.
     fn persist_committed_removal(&mut self, committed: &[Entry]) -> Result<(), LogError> {
         let RaftStorage { log, members, .. } = self.raw.mut_store();
         let removal = committed.iter().find(|entry| removes_one_of_two_voters(entry, members));
@@ -357,7 +377,7 @@ impl<L: LogStore> RaftNode<L> {
         log.append(&[], &hard_state)
     }
 
-    /// Notes that everything up to `index` has been applied.
+    /// Tells Raft that all log entries up to `index` have been applied.
     pub(crate) fn advance_apply(&mut self, index: u64) {
         self.raw.mut_store().applied = index;
         self.raw.advance_apply_to(index);
@@ -372,7 +392,7 @@ impl<L: LogStore> RaftNode<L> {
         }
     }
 
-    /// Applies a change of membership that came back as a committed entry.
+    /// Applies a committed log entry that changes the group's members.
     pub(crate) fn apply_membership_change(
         &mut self,
         entry: &Entry,
@@ -419,7 +439,7 @@ impl<L: LogStore> RaftNode<L> {
         Ok(MembershipChangeOutcome { members, proposal, refused: None })
     }
 
-    /// Term and leader, as far as this member knows.
+    /// Returns the current term and leader, as far as this member knows.
     pub(crate) fn leadership(&self) -> Leadership {
         let raft = &self.raw.raft;
         let leader = if raft.leader_id == INVALID_ID { None } else { Some(raft.leader_id) };
@@ -438,12 +458,13 @@ impl<L: LogStore> RaftNode<L> {
         self.raw.raft.term
     }
 
-    /// Index up to which the log is known to be committed.
+    /// Returns the index up to which this member knows that the log is committed.
     pub(crate) fn commit_index(&self) -> u64 {
         self.raw.raft.raft_log.committed
     }
 
-    /// Id and last matching index of each other member, on a leader.
+    /// Returns each follower's id, with the index up to which its log matches the leader's log. The
+    /// list is sorted by id. It is empty if this member is not the leader.
     pub(crate) fn follower_match_indexes(&self) -> Vec<(u64, u64)> {
         if !self.is_raft_leader() {
             return Vec::new();
@@ -459,7 +480,8 @@ impl<L: LogStore> RaftNode<L> {
         followers
     }
 
-    /// Whether this leader waits for `id` to install a snapshot.
+    /// Returns whether this member is the leader and waits for the member `id` to install a
+    /// snapshot.
     pub(crate) fn is_sending_snapshot(&self, id: u64) -> bool {
         if !self.is_raft_leader() {
             return false;
@@ -468,33 +490,34 @@ impl<L: LogStore> RaftNode<L> {
         progress.is_some_and(|progress| progress.state == ProgressState::Snapshot)
     }
 
-    /// Reports that the snapshot for `id` did not arrive; Raft makes another.
+    /// Tells Raft that the member `id` did not receive its snapshot. Raft then offers a new
+    /// snapshot.
     pub(crate) fn report_snapshot_failure(&mut self, id: u64) {
         self.raw.report_snapshot(id, SnapshotStatus::Failure);
     }
 
-    /// Reports that messages to `id` are being lost.
+    /// Tells Raft that messages to the member `id` are being lost.
     pub(crate) fn report_unreachable(&mut self, id: u64) {
         self.raw.report_unreachable(id);
     }
 
-    /// Transfers the leadership to `id`.
+    /// Starts to transfer the leadership to the member `id`.
     pub(crate) fn transfer_leadership_to(&mut self, id: u64) {
         self.raw.transfer_leader(id);
         self.derandomize_timeout();
     }
 
-    /// Forgets log entries that a durable snapshot covers.
+    /// Removes the log entries up to `to`. A snapshot on disk must already cover them.
     pub(crate) fn truncate_log(&mut self, to: Position) -> Result<(), LogError> {
         self.raw.mut_store().log.truncate(to)
     }
 
-    /// See [`LogStore::erase`].
+    /// Removes the log entries up to `to`, and leaves no copy of them in any file.
     pub(crate) fn erase_log(&mut self, to: Position) -> Result<(), LogError> {
         self.raw.mut_store().log.erase(to)
     }
 
-    /// The log, for status and metrics.
+    /// Returns the log, so that the caller can report its size and its last position.
     pub(crate) fn log(&self) -> &L {
         &self.raw.store().log
     }

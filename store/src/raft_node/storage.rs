@@ -1,4 +1,7 @@
-//! Raft's view of the log, and its log lines as `tracing` events.
+//! Adapters for the crate `raft`, which has its own interfaces for storage and for logging.
+//!
+//! `RaftStorage` lets the crate read Skiff's Raft log. `tracing_logger` turns the crate's `slog`
+//! messages into `tracing` events.
 
 use raft::eraftpb::{ConfState, Entry, HardState, Snapshot};
 use raft::{GetEntriesContext, RaftState, Storage, StorageError};
@@ -6,18 +9,20 @@ use raft::{GetEntriesContext, RaftState, Storage, StorageError};
 use crate::log::{LogError, LogStore};
 use crate::members::Members;
 
-/// A log with its applied index and members.
+/// Implements the trait `Storage`, through which the crate `raft` reads the log.
 pub(super) struct RaftStorage<L> {
     pub(super) log: L,
+    /// The group's members after the last applied entry.
     pub(super) members: Members,
+    /// The index of the last applied entry.
     pub(super) applied: u64,
 }
 
 impl<L: LogStore> Storage for RaftStorage<L> {
     fn initial_state(&self) -> raft::Result<RaftState> {
         let mut hard_state: HardState = self.log.hard_state();
-        // The commit index on disk may lag behind the applied index, and every
-        // applied entry was committed.
+        // The commit index on disk may be lower than the applied index. Every applied entry was
+        // committed, so use the higher of the two.
         hard_state.commit = hard_state.commit.max(self.applied);
         Ok(RaftState { hard_state, conf_state: (&self.members).into() })
     }
@@ -56,9 +61,9 @@ impl<L: LogStore> Storage for RaftStorage<L> {
         Ok(self.log.last_index())
     }
 
-    /// Called for a member that needs entries which the log has dropped. Names
-    /// the applied state; its content is transferred outside of Raft (see
-    /// [`crate::core::snapshots`]).
+    /// Raft calls this for a follower that needs entries which the log no longer contains. The
+    /// result only describes the position of the applied state. The data is transferred outside
+    /// Raft (see [`crate::core::snapshots`]).
     fn snapshot(&self, request_index: u64, _to: u64) -> raft::Result<Snapshot> {
         if request_index > self.applied {
             return Err(StorageError::SnapshotTemporarilyUnavailable.into());
@@ -76,11 +81,12 @@ fn to_raft_error(error: LogError) -> raft::Error {
     raft::Error::Store(StorageError::Other(Box::new(error)))
 }
 
-/// Raft's own log lines, as `tracing` events.
+/// Returns a `slog` logger that turns the messages of the crate `raft` into `tracing` events.
 pub(super) fn tracing_logger() -> slog::Logger {
     slog::Logger::root(TracingDrain, slog::o!())
 }
 
+/// Passes each `slog` record to `tracing`. Raft's `Info` messages become debug events.
 struct TracingDrain;
 
 impl slog::Drain for TracingDrain {

@@ -1,4 +1,5 @@
-//! Simulated clients: callers, each with one request at a time, and watchers.
+//! The simulated clients. A *caller* sends reads and writes, one request at a time. A *watcher*
+//! receives the changes of some keys.
 
 use std::sync::Arc;
 
@@ -13,29 +14,31 @@ use crate::view::watch::Watch;
 
 const KEYS: [&str; 6] = ["a/1", "a/2", "a/3", "b/1", "b/2", "c"];
 
-/// Kinds of requests that a caller makes.
+/// Selects the kinds of requests that a simulated client sends.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub(super) enum Workload {
-    /// Reads, and writes of all kinds.
+    /// The client sends reads and all kinds of writes.
     #[default]
     Mixed,
-    /// Writes without conditions: only a fault of the group can make them fail.
+    /// The client sends only writes without conditions. Such a write can fail only because of a
+    /// fault in the group.
     Writes,
-    /// Reads only.
+    /// The client sends only reads.
     Reads,
 }
 
-/// Makes a request, waits for the answer, and repeats.
+/// A simulated client that sends a request, waits for the answer, and then sends the next request.
 #[derive(Default)]
 pub(super) struct Caller {
-    /// Last known revision of each key.
+    /// For each key in `KEYS`, the revision of the key's last write, as far as this client knows.
     known_revisions: [Option<u64>; KEYS.len()],
-    /// Kinds of requests that it makes.
+    /// The kinds of requests that this client sends.
     pub(super) workload: Workload,
 }
 
 impl Caller {
-    /// Chooses the next request; without a transaction it is a read.
+    /// Chooses a random request, and records its start in `history`. Returns the number of the
+    /// call, and the transaction to commit. If the transaction is `None`, the request is a read.
     pub(super) fn begin_random_request(
         &mut self,
         rng: &mut StdRng,
@@ -52,7 +55,8 @@ impl Caller {
         }
         let key_index = rng.random_range(0..KEYS.len());
         let key = Key::from(KEYS[key_index]);
-        // The value is the number of the call.
+        // Write the number of the call as the value, so that the checker can tell which call wrote
+        // a value.
         let draft = Draft {
             bytes: Bytes::from(history.next_call().to_string()),
             revision_at: None,
@@ -73,13 +77,14 @@ impl Caller {
                 let other = Key::from(KEYS[(key_index + 1) % KEYS.len()]);
                 put.write(Write::Put(other, draft))
             }
-            // Controllers on the leader write like this.
+            // Make the write depend on the leader's term, as the controllers on the leader do.
             _ if leadership.is_leader => put.when(Compare::Term(leadership.term)),
             _ => put,
         };
         (history.begin(Operation::Write(txn.clone())), Some(txn))
     }
 
+    /// Updates the revisions that this client knows, from the result of a read or from a conflict.
     pub(super) fn update_known_revisions(&mut self, outcome: &Outcome) {
         match outcome {
             Outcome::Read { entries, .. } => {
@@ -102,14 +107,15 @@ impl Caller {
     }
 }
 
-/// Watches a range of keys, through any running member.
+/// A simulated client that watches all keys with one prefix, through any running member.
 pub(super) struct Watcher {
     prefix: &'static str,
-    /// Member and watch in use.
+    /// The watch that is currently open, with the id and the shared state of the member that serves
+    /// the watch.
     open_watch: Option<(u64, Arc<Shared>, Watch)>,
-    /// Revision up to which all events were received.
+    /// The revision up to which this watcher has received all events.
     seen_revision: u64,
-    /// Number of events received.
+    /// The number of events that this watcher has received.
     pub(super) received: usize,
 }
 
@@ -118,8 +124,9 @@ impl Watcher {
         Self { prefix, open_watch: None, seen_revision: 0, received: 0 }
     }
 
-    /// Takes new events and compares them with the published ones. If the
-    /// member is gone, the watch continues at another.
+    /// Receives new events, and compares them with the changes that the members have published. If
+    /// no watch is open, or if the watched member's process has stopped, the watch continues at the
+    /// member `fallback_member`.
     pub(super) fn receive_and_check_events(
         &mut self,
         fallback_member: u64,
@@ -135,10 +142,11 @@ impl Watcher {
             let range = KeyRange::prefix(self.prefix);
             match Watch::new(shared.clone(), vec![range], Revision(self.seen_revision)) {
                 Ok(watch) => self.open_watch = Some((fallback_member, shared, watch)),
-                // List, and watch from there.
+                // The member no longer has the missed events. List the keys again, so that the next
+                // watch starts at the revision of the list.
                 Err(StoreError::Compacted { .. }) => self.relist(&shared),
-                // That member is behind. The next attempt is later or
-                // elsewhere.
+                // The member has not yet reached the watcher's revision. The watcher tries again
+                // later, possibly at another member.
                 Err(StoreError::Future { .. }) => {}
                 Err(error) => return Err(format!("a watch is refused: {error}")),
             }
@@ -163,8 +171,9 @@ impl Watcher {
         Ok(())
     }
 
+    /// Simulates a new list of all keys, by advancing the watcher to the member's current revision.
     fn relist(&mut self, shared: &Shared) {
-        // A member that is behind must not send a client back.
+        // The member may be behind the watcher, and the watcher's revision must never decrease.
         self.seen_revision = self.seen_revision.max(shared.view.read().snapshot.revision().0);
     }
 }

@@ -1,16 +1,15 @@
-//! Simulated disk that can fail at every step, with the log and the state on
-//! it.
+//! A simulated disk that can fail at every step. The disk contains a member's log and saved state.
 //!
-//! The disk's content survives a crash of the process, its memory does not. At
-//! each operation the process may crash, before the operation or after. A batch
-//! is on the disk as a whole or not at all: the real log writes each as one
-//! record with a checksum, and has its own tests for torn writes.
+//! The content of the disk survives a crash of the process, but the memory of the process does not.
+//! The process may crash before or after each disk operation. A batch of log entries is either
+//! completely on the disk or not at all. This is realistic, because the real log writes each batch
+//! as one record with a checksum. The real log has its own tests for partly written records.
 //!
-//! The machine may survive its process. Then the next process reads writes that
-//! were not synced, and a power cut may still remove them.
+//! The machine may keep running when the process crashes. The next process then reads writes that
+//! were not synced, and a later power cut may still remove those writes.
 //!
-//! A sync may take seconds. Then the messages that the process sent before it are
-//! on their way, and all others wait ([`Disk::is_slow`]).
+//! A sync may take seconds. The messages that the process sent before the sync are already in
+//! transit, but all later messages wait until the sync has finished ([`Disk::is_in_slow_sync`]).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -34,40 +33,44 @@ use crate::types::{Revision, StoreError};
 use crate::view::history::History;
 use crate::view::{Applied, Shared, Snapshot, View};
 
-/// Calls of the checkpointer that a save takes: the real one saves on another
-/// thread.
+/// The number of calls to the simulated checkpointer that pass before a save finishes. The delay
+/// imitates the real checkpointer, which saves on another thread.
 const CALLS_PER_SAVE: u32 = 5;
 
-/// Crashes during a rare operation, for one during a write to the log.
+/// The factor by which a crash is more likely during a rare disk operation than during a write to
+/// the log.
 const RARE_OPERATION_CRASH_FACTOR: f64 = 5.0;
 
-/// One member's disk. Clones are the same disk.
+/// The simulated disk of one member. All clones of a `Disk` share the same content.
 #[derive(Clone)]
 pub(super) struct Disk(Arc<Mutex<DiskContent>>);
 
+/// The data on a simulated disk, and the disk's current faults.
 struct DiskContent {
     log: MemoryLog,
-    /// Writes that are only in the page cache: a process died between a write
-    /// and its sync, or the disk lies about syncs.
+    /// The writes that are only in the page cache. Either a process crashed between a write and its
+    /// sync, or the disk reports syncs that it has not done.
     unsynced: Vec<(Vec<Entry>, HardState)>,
-    /// The log after the last saved state is damaged.
+    /// Whether the part of the log that follows the last saved state is damaged.
     is_log_damaged: bool,
     tree: Option<SavedState>,
     snapshot: Option<SavedState>,
-    /// Received from the leader, not yet adopted.
+    /// A snapshot that was received from the leader, but has not yet become the current state.
     received: Option<SavedState>,
+    /// Whether the disk is completely full, so that every write fails.
     is_full: bool,
-    /// There is room for the log, but not for a saved state.
+    /// Whether the disk is almost full: there is room for the log, but not for a saved state.
     is_almost_full: bool,
+    /// The probability that the process crashes during a write to the log.
     crash_probability: f64,
-    /// Share of syncs that are slow.
+    /// The probability that a sync is slow.
     slow_sync_probability: f64,
-    /// A sync of this turn is slow.
+    /// Whether a slow sync has begun during the current call of `Core::turn`.
     is_in_slow_sync: bool,
     rng: StdRng,
 }
 
-/// An applied state.
+/// A copy of a member's applied state, as it is saved on the disk.
 #[derive(Clone)]
 struct SavedState {
     entries: Entries,
@@ -75,16 +78,17 @@ struct SavedState {
     applied: Applied,
 }
 
-/// Parts of a disk that may turn out damaged.
+/// The parts of a disk that the simulation can damage.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum DiskPart {
     Tree,
     Snapshot,
+    /// Both the state tree and the snapshot.
     TreeAndSnapshot,
     Log,
 }
 
-/// Moment of a crash, relative to a disk operation.
+/// Specifies whether the process crashes before a disk operation, after it, or not at all.
 enum CrashPoint {
     Never,
     Before,
@@ -92,6 +96,9 @@ enum CrashPoint {
 }
 
 impl DiskContent {
+    /// Decides at random whether the process crashes during the next disk operation. `factor`
+    /// multiplies the probability of a crash. On a full disk, the process always crashes before the
+    /// operation.
     fn choose_crash_point(&mut self, factor: f64) -> CrashPoint {
         if self.is_full {
             return CrashPoint::Before;
@@ -102,9 +109,11 @@ impl DiskContent {
         if self.rng.random_bool(0.5) { CrashPoint::Before } else { CrashPoint::After }
     }
 
-    /// Does `work` unless the process crashes before it. An error means that it
-    /// crashed, before or after. This is for operations that are much rarer than
-    /// writes to the log, and so crash more often.
+    /// Runs the disk operation `work`, unless the process crashes first. An error means that the
+    /// process crashed, either before or after the operation.
+    ///
+    /// Use this function for operations that are much rarer than writes to the log. These
+    /// operations get a higher probability of a crash.
     fn run_with_possible_crash(&mut self, work: impl FnOnce(&mut Self)) -> Result<(), LogError> {
         match self.choose_crash_point(RARE_OPERATION_CRASH_FACTOR) {
             CrashPoint::Never => work(self),
@@ -117,7 +126,7 @@ impl DiskContent {
         Ok(())
     }
 
-    /// Makes all writes durable except the last `leave_unsynced`.
+    /// Makes the unsynced writes durable, except for the newest `leave_unsynced` writes.
     fn sync(&mut self, leave_unsynced: usize) {
         let synced = self.unsynced.len().saturating_sub(leave_unsynced);
         for (entries, hard_state) in self.unsynced.drain(..synced) {
@@ -135,7 +144,8 @@ fn to_store_error(error: LogError) -> StoreError {
 }
 
 impl Disk {
-    /// Creates an empty disk; with `members`, that of a founding member.
+    /// Creates an empty disk. If `members` is given, the log is initialized for a new group of
+    /// these members.
     pub(super) fn new(seed: u64, plan: &SimulationPlan, members: Option<&Members>) -> Self {
         let mut log = MemoryLog::default();
         if let Some(members) = members {
@@ -161,21 +171,23 @@ impl Disk {
         self.0.lock()
     }
 
-    /// Fills the disk completely, or leaves room for the log.
+    /// Uses up the free space of the disk. If `completely` is false, there is still room for the
+    /// log, but not for a saved state.
     pub(super) fn use_up_space(&self, completely: bool) {
         let mut content = self.lock_content();
         content.is_full = completely;
         content.is_almost_full = !completely;
     }
 
-    /// Frees the space again.
+    /// Makes space available again on a full or almost full disk.
     pub(super) fn free_space(&self) {
         let mut content = self.lock_content();
         content.is_full = false;
         content.is_almost_full = false;
     }
 
-    /// Disables all faults, but a disk whose every sync is slow stays so.
+    /// Disables the random faults of the disk. However, if all syncs of this disk are slow, they
+    /// remain slow.
     pub(super) fn disable_faults(&self) {
         self.free_space();
         let mut content = self.lock_content();
@@ -184,25 +196,26 @@ impl Disk {
         content.slow_sync_probability = content.slow_sync_probability.floor();
     }
 
-    /// Index of the last log entry.
+    /// Returns the index of the last log entry, including the entries that are not yet synced.
     pub(super) fn last_index(&self) -> u64 {
         let content = self.lock_content();
         let unsynced = content.unsynced.iter().filter_map(|(entries, _)| entries.last());
         unsynced.map(|entry| entry.index).fold(content.log.last_index(), u64::max)
     }
 
-    /// Whether a slow sync has begun in this turn.
+    /// Returns whether a slow sync has begun during the current call of `Core::turn`.
     pub(super) fn is_in_slow_sync(&self) -> bool {
         self.lock_content().is_in_slow_sync
     }
 
-    /// Ends the turn, and returns whether it had a slow sync.
+    /// Returns whether a slow sync began during the last call of `Core::turn`, and resets this flag
+    /// for the next call.
     pub(super) fn take_slow_sync_flag(&self) -> bool {
         std::mem::take(&mut self.lock_content().is_in_slow_sync)
     }
 
-    /// Makes a member of this disk's group the only member of a new one. Returns the
-    /// log position from which it begins.
+    /// Forces a new group whose only member is `member`, with the data on this disk. Returns the
+    /// log index at which the new group begins.
     pub(super) fn force_new_group(
         &self,
         member: u64,
@@ -224,7 +237,7 @@ impl Disk {
         self.lock_content().unsynced.clear();
     }
 
-    /// Whether a member could start again without this part.
+    /// Returns whether the member could still start if `part` of its disk were damaged.
     pub(super) fn can_start_without(&self, part: DiskPart) -> bool {
         let content = self.lock_content();
         let has_complete_log = content.log.truncated_position().index <= FIRST_POSITION.index;
@@ -236,7 +249,7 @@ impl Disk {
         }
     }
 
-    /// Damages a part, so that its checksum fails and it cannot be used.
+    /// Damages one part of the disk. The part then cannot be used, as if its checksum were wrong.
     pub(super) fn damage(&self, part: DiskPart) {
         let mut content = self.lock_content();
         if matches!(part, DiskPart::Tree | DiskPart::TreeAndSnapshot) {
@@ -248,12 +261,13 @@ impl Disk {
         content.is_log_damaged |= part == DiskPart::Log;
     }
 
-    /// Whether the log is damaged, which prevents every start.
+    /// Returns whether the log is damaged. A member with a damaged log cannot start.
     pub(super) fn is_log_damaged(&self) -> bool {
         self.lock_content().is_log_damaged
     }
 
-    /// Loads the content of the disk, as `disk::open` does for a real one.
+    /// Loads the content of the simulated disk, as `disk::open` does for a real disk. The error
+    /// explains why a member cannot start from this content.
     pub(super) fn open(&self, history_bytes: usize) -> Result<OpenedDisk, String> {
         let mut content = self.lock_content();
         if let Some(received) = content.received.take() {
@@ -269,7 +283,7 @@ impl Disk {
             }
             content.snapshot = Some(received);
         }
-        // Everything that is read is made durable first.
+        // Sync all pending writes first, so that the member starts only from durable data.
         content.sync(0);
         let truncated = content.log.truncated_position();
         let covers_truncated_log =
@@ -311,7 +325,7 @@ impl Disk {
     }
 }
 
-/// State from which a member starts.
+/// The log and the state that were loaded from a simulated disk. A member starts from them.
 pub(super) struct OpenedDisk {
     pub(super) log: SimLog,
     pub(super) machine: StateMachine,
@@ -319,9 +333,9 @@ pub(super) struct OpenedDisk {
     pub(super) shared: Arc<Shared>,
 }
 
-/// A log on a [`Disk`].
+/// A Raft log that is stored on a simulated [`Disk`].
 pub(super) struct SimLog {
-    /// The log as the process sees it.
+    /// The log as the running process sees it, which includes the writes that are not yet durable.
     in_memory: MemoryLog,
     disk: Disk,
 }
@@ -409,12 +423,15 @@ impl LogStore for SimLog {
     }
 }
 
-/// Saves the state to a [`Disk`], some turns after a save was due.
+/// A checkpointer that saves the state to a simulated [`Disk`]. A save does not finish at once, but
+/// only after several more calls from the core.
 pub(super) struct SimCheckpointer {
     disk: Disk,
     shared: Arc<Shared>,
+    /// The number of applied log entries after which a save is due.
     entries_per_save: u64,
     entries_since_save: u64,
+    /// The state that is being saved, and the number of calls that remain until the save finishes.
     saving: Option<(SavedState, u32)>,
 }
 
@@ -461,8 +478,8 @@ impl Checkpointer for SimCheckpointer {
             saved.revision = view.snapshot.revision();
         }
         let position = saved.applied.position;
-        // The process may crash between the two files. The tree is written
-        // later, from the state applied by then.
+        // The snapshot and the state tree are separate files, and the process may crash between the
+        // two writes. The tree is written later, so it gets the state that is applied by then.
         let tree = if is_planted(PlantedBug::ApplyTwice) {
             saved.clone()
         } else {

@@ -1,24 +1,32 @@
-//! Deterministic simulation of whole groups, with a simulated clock, network
-//! and disks, and all kinds of faults.
+//! Simulates whole Raft groups under many kinds of faults. The clock, the network and the disks are
+//! simulated too, so every run can be repeated exactly.
 //!
-//! One seed is one run. It determines the size of the group and its faults
-//! ([`plan`]): messages lost, late, duplicated and reordered, partitions in one
-//! direction or both, processes killed at any step of any disk operation, with
-//! or without a power cut, paused for longer than an election, disks full or
-//! damaged, syncs that take seconds, members added and removed under load, members
-//! that move to another address, return with a lost store, or remain when others
-//! are lost for good ([`world`], [`disk`]). In some runs all disks or all links are slow
-//! until the end.
-//! Meanwhile clients write, read and watch ([`callers`]). Two kinds of checks
-//! follow: what clients saw ([`checker`](crate::checker): linearizable, watches
-//! complete and in order), and invariants inside the group ([`oracle`]: one
-//! leader per term, one vote per term, terms that never decrease, equal states
-//! at equal entries). At the end the faults stop, and the group must elect a
-//! leader, take writes and agree.
+//! Each run starts from one random seed. The seed determines the size of the group and its faults
+//! ([`plan`]). These faults are possible ([`world`], [`disk`]):
 //!
-//! `make sim SEEDS=N` runs many seeds. A failure names its seed, and `make sim
-//! FROM=SEED SEEDS=1` repeats it. [`planted`] holds bugs that the checks must
-//! find.
+//! - Messages are lost, delayed, duplicated and reordered.
+//! - The network is partitioned, in one direction or in both.
+//! - Processes are killed at any step of any disk operation, with or without a power cut.
+//! - Processes are paused for longer than an election takes.
+//! - Disks are full or damaged, and syncs take seconds.
+//! - Members are added and removed under load.
+//! - Members move to another address, return without their store, or survive while other members
+//!   are lost permanently.
+//! - In some runs, all disks or all network links are slow until the end.
+//!
+//! Meanwhile, clients write, read and watch ([`callers`]). There are two kinds of checks:
+//!
+//! - The [`checker`](crate::checker) examines what the clients saw. Their operations must be
+//!   linearizable, and their watches must be complete and in order.
+//! - The [`oracle`] examines invariants inside the group. Each term has at most one leader. A
+//!   member votes at most once in each term, and its term never decreases. Members that have
+//!   applied the same entries have the same state.
+//!
+//! At the end, the faults stop. The group must then elect a leader and accept writes, and all
+//! members must reach the same state.
+//!
+//! `make sim SEEDS=N` runs many seeds. A failure reports its seed, and `make sim FROM=SEED SEEDS=1`
+//! repeats that run. [`planted`] lists deliberate bugs that the checks must find.
 
 mod callers;
 mod disk;
@@ -34,12 +42,16 @@ use planted::{PlantedBug, set_planted_bug};
 use skiff_test_needs::search_size;
 use world::{RunSummary, SimulatedWorld};
 
-/// Number of seeds in a plain test run. `make test-all` and `make sim` run more.
+/// The number of seeds that an ordinary test run simulates. `make test-all` and `make sim` simulate
+/// more seeds.
 const DEFAULT_SEED_COUNT: u64 = 50;
 
+/// Simulates the run of one seed, optionally with a deliberate bug. The error describes the check
+/// that failed.
 fn simulate_seed(seed: u64, planted: Option<PlantedBug>) -> Result<RunSummary, String> {
     set_planted_bug(planted);
-    // A panic is a failed assertion inside a member.
+    // A panic means that an assertion inside a member has failed. Report the panic as a failure of
+    // this seed.
     let result =
         std::panic::catch_unwind(|| SimulatedWorld::new(SimulationPlan::from_seed(seed)).run());
     set_planted_bug(None);
@@ -50,7 +62,8 @@ fn simulate_seed(seed: u64, planted: Option<PlantedBug>) -> Result<RunSummary, S
     })
 }
 
-/// Runs a range of seeds on all CPUs and returns the first failure.
+/// Simulates a range of seeds on all CPUs. Returns the first seed that fails, with the reason, or
+/// `None` if all seeds pass. Calls `on_success` after each successful run.
 fn find_first_failing_seed(
     seeds: std::ops::Range<u64>,
     planted: Option<PlantedBug>,
@@ -103,8 +116,8 @@ fn all_seeds_pass_the_checks() {
     println!(
         "{count} seeds: {writes} writes acknowledged, {watched} events watched, {events} simulated events"
     );
-    // A group in which nothing works would pass as well. A few single seeds may
-    // be quiet ones.
+    // A group that does nothing would also pass all checks, so require some activity. A single seed
+    // may have little activity, so this requirement applies only if there are enough seeds.
     let has_enough_activity = writes > 20 * count && watched > 10 * count;
     assert!(has_enough_activity || count < DEFAULT_SEED_COUNT, "too little happened");
 }

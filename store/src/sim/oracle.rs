@@ -1,4 +1,5 @@
-//! Checks invariants inside the group, which clients cannot see.
+//! Checks invariants inside the simulated group, which clients cannot see. A component that decides
+//! whether a test's results are correct is called a *test oracle*.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,21 +9,26 @@ use crate::members::Members;
 use crate::messages::peer::PeerMessage;
 use crate::types::Leadership;
 
-/// State of the checks. Unlike the members it survives all crashes.
+/// Remembers what all members have done so far, in order to check Raft's invariants. Unlike the
+/// members, the oracle survives all crashes.
 #[derive(Default)]
 pub(super) struct InvariantChecker {
-    /// Digest of the state after each log entry.
+    /// The digest of the state after each log entry, by the index of the entry.
     digests: BTreeMap<u64, u128>,
+    /// The leader of each term.
     leaders: BTreeMap<u64, u64>,
-    /// Votes by voter and term.
+    /// The candidate that each member has voted for, by (voter, term).
     votes: BTreeMap<(u64, u64), u64>,
+    /// The newest term in which each member has sent a message.
     terms: BTreeMap<u64, u64>,
-    /// Members whose removal any member has applied.
+    /// The ids of the removed members. An id is added as soon as any member has applied the
+    /// removal.
     removed: BTreeSet<u64>,
 }
 
 impl InvariantChecker {
-    /// Checks the state of a member that has applied the log up to `index`.
+    /// Checks that a member that has applied the log up to `index` has the same state as every
+    /// other member had at that index.
     pub(super) fn check_applied_state(
         &mut self,
         member: u64,
@@ -36,18 +42,21 @@ impl InvariantChecker {
         Err(format!("member {member} has another state than others after entry {index}"))
     }
 
-    /// Forgets what a group did after `index` that was replaced by a new one.
+    /// Prepares for a new group that replaces the old group at the log index `index`. Forgets the
+    /// old group's leaders, and its states after that index.
     pub(super) fn reset_for_new_group(&mut self, index: u64) {
         self.digests.split_off(&(index + 1));
         self.leaders.clear();
     }
 
-    /// Records the members that a member has applied.
+    /// Records which members have been removed, according to a member list that some member has
+    /// applied.
     pub(super) fn record_removed_members(&mut self, members: &Members) {
         self.removed.extend((1..=members.last_id).filter(|id| members.has_removed(*id)));
     }
 
-    /// Checks a member that stops because it was removed.
+    /// Checks that a member that stops with the error `Removed` has really been removed from the
+    /// group.
     pub(super) fn check_was_removed(&self, member: u64) -> Result<(), String> {
         if self.removed.contains(&member) {
             return Ok(());
@@ -55,7 +64,7 @@ impl InvariantChecker {
         Err(format!("member {member} leaves, but nobody has removed it"))
     }
 
-    /// Checks that each term has one leader.
+    /// Checks that each term has at most one leader.
     pub(super) fn check_one_leader_per_term(
         &mut self,
         member: u64,
@@ -71,7 +80,8 @@ impl InvariantChecker {
         Err(format!("members {known} and {member} both lead in term {}", leadership.term))
     }
 
-    /// Checks a sent message: terms must not decrease, votes must not change.
+    /// Checks a message that a member sends. The member's term must not decrease, and the member
+    /// must not change its vote within a term.
     pub(super) fn check_sent_message(
         &mut self,
         from: u64,
@@ -99,8 +109,8 @@ impl InvariantChecker {
     }
 }
 
-/// Whether a message carries its sender's term. Pre-votes name the next term,
-/// and some messages name none.
+/// Returns whether a message contains the current term of its sender. Pre-vote messages contain the
+/// next term instead, and some messages contain no term.
 fn contains_sender_term(message: &Message) -> bool {
     message.term != 0
         && !matches!(

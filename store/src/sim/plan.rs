@@ -1,61 +1,66 @@
-//! Derives a run's parameters from its seed: size of the group, kinds and rates
-//! of faults.
+//! Derives the parameters of a simulation run from its seed. They include the size of the group,
+//! and the kinds and rates of faults.
 
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 
-/// Parameters of one run. Rates are per second of simulated time.
+/// The parameters of one simulation run. Rates are given per second of simulated time.
 #[derive(Debug, Clone)]
 pub(super) struct SimulationPlan {
     pub(super) seed: u64,
     pub(super) member_count: u64,
-    /// Milliseconds with faults; then they are all repaired.
+    /// The length of the phase with faults, in milliseconds. After this phase, all faults are
+    /// repaired.
     pub(super) fault_phase_millis: u64,
     pub(super) clients: usize,
     pub(super) watchers: usize,
-    /// Shares of messages that are lost, and that arrive twice.
+    /// The probability that a message is lost.
     pub(super) loss_probability: f64,
+    /// The probability that a message arrives twice.
     pub(super) duplicate_probability: f64,
-    /// Maximum delay of a message, in milliseconds.
+    /// The maximum delay of a message, in milliseconds.
     pub(super) max_delay_millis: u64,
     pub(super) crash_rate: f64,
     pub(super) pause_rate: f64,
     pub(super) partition_rate: f64,
     pub(super) full_disk_rate: f64,
     pub(super) membership_change_rate: f64,
-    /// Share of disk operations during which the process crashes.
+    /// The probability that the process crashes during a disk operation.
     pub(super) disk_crash_probability: f64,
-    /// Share of restarts that find damage on the disk.
+    /// The probability that a member finds its disk damaged when it restarts after a crash.
     pub(super) damage_probability: f64,
-    /// Share of log writes whose sync takes seconds.
+    /// The probability that the sync after a write to the log takes seconds.
     pub(super) slow_sync_probability: f64,
-    /// Milliseconds of every sync, even after the faults; zero for fast disks.
+    /// The duration of every sync in milliseconds, if this run has permanently slow disks. The
+    /// disks stay slow after the phase with faults. Zero means that the disks are fast.
     pub(super) sync_millis: u64,
-    /// Milliseconds for which each value occupies a link, even after the faults; zero for wide
-    /// links.
+    /// The time in milliseconds that a network link needs to transmit one stored value. The links
+    /// stay this slow after the phase with faults. Zero means that the links are fast.
     pub(super) link_millis_per_value: u64,
-    /// Restarts of one member with another address.
+    /// The rate at which one member restarts with a different address.
     pub(super) address_change_rate: f64,
-    /// Most members are lost, and another one begins a new group.
+    /// Whether most members are lost during this run, so that a surviving member must start a new
+    /// group.
     pub(super) loses_majority: bool,
-    /// The store of the first member vanishes, and it begins a group of its own.
+    /// Whether the first member loses its store during this run, and then bootstraps a separate
+    /// group.
     pub(super) loses_first_store: bool,
-    /// Maximum time in milliseconds for which a member collects messages and
-    /// requests before it handles them.
+    /// The maximum time in milliseconds for which a member collects messages and requests before it
+    /// handles them together.
     pub(super) max_batch_millis: u64,
-    /// Log entries between two saves of the state.
+    /// The number of log entries that a member applies between two saves of its state.
     pub(super) entries_per_save: u64,
-    /// Bytes of history that a member keeps.
+    /// The number of bytes of past events that a member keeps for watches.
     pub(super) history_bytes: usize,
-    /// Bytes of log that a member keeps for slow ones.
+    /// The number of bytes of the log that a member keeps, so that slow members can catch up.
     pub(super) kept_log_bytes: u64,
 }
 
 impl SimulationPlan {
     pub(super) fn from_seed(seed: u64) -> Self {
         let mut rng = StdRng::seed_from_u64(seed);
-        // Every kind of fault is absent from some runs, so that none hides
-        // another.
+        // Each kind of fault is enabled in only some of the runs, so that one kind of fault cannot
+        // hide the effects of another kind.
         let mut random_rate = |max_rate: f64, share_of_runs: f64| {
             if rng.random_bool(share_of_runs) { rng.random_range(0.0..max_rate) } else { 0.0 }
         };
@@ -98,8 +103,9 @@ impl SimulationPlan {
         if rng.random_bool(0.3) {
             plan.slow_sync_probability = rng.random_range(0.0..0.03);
         }
-        // These faults decide who belongs to the group and may be lost, so nothing
-        // else does.
+        // The following faults decide which members belong to the group, and which members may be
+        // lost. So they are enabled only in runs without membership changes and without damaged
+        // disks.
         if membership_change_rate == 0.0 && damage_probability == 0.0 {
             plan.address_change_rate =
                 if rng.random_bool(0.5) { rng.random_range(0.0..0.5) } else { 0.0 };
@@ -113,7 +119,8 @@ impl SimulationPlan {
             0 => {
                 plan.slow_sync_probability = 1.0;
                 plan.sync_millis = rng.random_range(500..2_500);
-                // As in a real member, all that has arrived during a sync shares the next one.
+                // As in a real member, all requests that arrive during one sync are written
+                // together with the next sync.
                 plan.max_batch_millis = plan.max_batch_millis.max(2);
             }
             1 => plan.link_millis_per_value = rng.random_range(100..500),
@@ -122,7 +129,8 @@ impl SimulationPlan {
         plan
     }
 
-    /// Factor for the times in which clients and checks expect an answer.
+    /// Returns the factor by which clients and checks extend their timeouts. The factor is greater
+    /// than 1 if the disks or the links are permanently slow.
     pub(super) fn timeout_factor(&self) -> u64 {
         if self.sync_millis + self.link_millis_per_value > 0 { 6 } else { 1 }
     }

@@ -1,38 +1,46 @@
-//! Deliberate bugs that the checks of the simulation must find. Only tests can
-//! enable them.
+//! Deliberate bugs that prove that the checks of the simulation work. A test *plants* (enables) one
+//! bug, and the checks must find it. Only tests can enable these bugs.
 
 use std::cell::Cell;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum PlantedBug {
-    /// A write to the log returns before it is durable.
+    /// A write to the log returns before the written data is durable.
     AcknowledgeBeforeSync,
-    /// The log does not keep the vote.
+    /// The member's vote is not saved in the log, so a restarted member forgets its vote.
     ForgetVote,
-    /// Reads return the member's own state without a read index query.
+    /// A read returns the member's local state without first sending a read index query to the
+    /// leader, so the result may be stale.
     SkipReadIndex,
-    /// The history drops an event without moving its start.
+    /// The history of events drops its oldest event, but still claims to be complete from that
+    /// event on.
     LoseWatchEvent,
-    /// The saved state is newer than the entry that it names.
+    /// The saved state contains newer entries than its recorded log position says, so a restarted
+    /// member applies these entries twice.
     ApplyTwice,
     /// A forwarded batch that arrives twice is proposed twice.
     RepeatForwards,
-    /// A crash between a received snapshot and the log's reset is not repaired.
+    /// If a member crashes after it has saved a received snapshot, but before it has reset its log,
+    /// the next start does not reset the log.
     HalfSnapshot,
-    /// Learners that ask whether they were removed are told so.
+    /// A learner that asks whether it was removed is told that it was, even if it is still a
+    /// member.
     ReportLearnersRemoved,
-    /// Members do not note the addresses that peers announce.
+    /// Members ignore the addresses that their peers announce.
     IgnoreAnnouncedAddresses,
     /// Members accept peers that belong to another group.
     AcceptOtherGroups,
-    /// The election time-out does not follow slow disks and links.
+    /// The election timeout does not grow when disks or network links are slow.
     FixedTimeout,
-    /// An earlier copy of a sole voter takes the messages of later voters. A fixed run shows it.
+    /// A member that starts from an earlier copy of its disk, in which it was the only voter,
+    /// accepts messages from voters that joined later. A dedicated test shows this bug, so random
+    /// runs do not use it.
     FollowUnknownVoters,
 }
 
 impl PlantedBug {
-    /// The bugs for random runs, and the number of seeds within which it must be found.
+    /// The bugs that random runs must find. Each bug is listed with the number of seeds within
+    /// which it must be found.
     pub(super) const ALL: [(PlantedBug, u64); 11] = [
         (PlantedBug::AcknowledgeBeforeSync, 100),
         (PlantedBug::ForgetVote, 2000),
@@ -52,12 +60,12 @@ thread_local! {
     static PLANTED: Cell<Option<PlantedBug>> = const { Cell::new(None) };
 }
 
-/// Whether the current thread runs with the bug.
+/// Returns whether `bug` is enabled for the current thread.
 pub(crate) fn is_planted(bug: PlantedBug) -> bool {
     PLANTED.get() == Some(bug)
 }
 
-/// Enables a bug, or none, for the current thread.
+/// Enables one deliberate bug for the current thread. `None` disables the current bug.
 pub(crate) fn set_planted_bug(bug: Option<PlantedBug>) {
     PLANTED.set(bug);
 }

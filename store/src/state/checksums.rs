@@ -1,9 +1,8 @@
-//! Checksums over the files of a closed state tree.
+//! Records and verifies checksums for the files of a closed state tree.
 //!
-//! `sled` panics on many kinds of damage, and a release build does not survive
-//! a panic. So the SHA-256 of each file is written beside the tree when it is
-//! closed, and the tree is opened only if all files still match. The list has
-//! the format of `sha256sum -c`.
+//! `sled` panics on many kinds of damage, and such a panic stops the process. So when the tree is
+//! closed, the SHA-256 of each file is written to a list next to the tree. The tree is loaded only
+//! if all files still match the list. The list has the format that `sha256sum -c` reads.
 
 use std::fs::File;
 use std::io::{ErrorKind, Read};
@@ -13,8 +12,8 @@ use ring::digest::{Context, SHA256};
 
 use crate::log::engine::write_durably;
 
-/// Writes the checksums of all files under `dir` to `list`, durably, unless the
-/// list is already correct.
+/// Writes the checksums of all files under `dir` durably to the file `list`, unless that file is
+/// already up to date.
 pub(super) fn record_checksums(dir: &Path, list: &Path) -> std::io::Result<()> {
     let observed = compute_checksum_list(dir)?;
     match std::fs::read(list) {
@@ -39,7 +38,7 @@ pub(super) fn verify_checksums(dir: &Path, list: &Path) -> std::io::Result<bool>
     Ok(recorded == compute_checksum_list(dir)?.as_bytes())
 }
 
-/// Computes the checksums: one line per file, in the order of their names.
+/// Returns the text of the checksum list for `dir`. It has one line for each file, sorted by path.
 fn compute_checksum_list(dir: &Path) -> std::io::Result<String> {
     let mut text = String::new();
     let mut buffer = vec![0; 64 << 10];
@@ -61,7 +60,7 @@ fn compute_checksum_list(dir: &Path) -> std::io::Result<String> {
     Ok(text)
 }
 
-/// All files under `dir`, sorted.
+/// Returns the sorted paths of all files in `dir` and its subdirectories.
 pub(super) fn list_files_recursively(dir: &Path) -> std::io::Result<Vec<PathBuf>> {
     let mut paths = Vec::new();
     for file in std::fs::read_dir(dir)? {

@@ -1,4 +1,4 @@
-//! In-memory fake of the state store.
+//! An implementation of the saved state that exists only in memory, for tests.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,12 +1,12 @@
-//! Interface of the saved state: a copy of the applied state on disk.
+//! Defines the interface of the saved state, which is a copy of the applied state on disk.
 //!
-//! The copy can always be rebuilt from a snapshot and the log. It may therefore
-//! lag behind, and it may be refused as damaged, but it must never be wrong.
-//! [`check`] verifies it with a count and a digest of all entries, which are
-//! saved with it.
+//! The copy can always be rebuilt from a snapshot and the log. So the copy may be out of date, and
+//! it may be rejected as damaged, but wrong data must never be loaded from it.
+//! [`verify_loaded_state`] compares the loaded entries with the count and the digest that were
+//! saved with them.
 //!
-//! Two implementations pass the same tests: [`tree::TreeState`] on `sled`, and
-//! a fake in memory. `snapshot_file` writes the snapshots.
+//! There are two implementations, which pass the same tests: [`tree::TreeState`] uses the database
+//! `sled`, and a fake works in memory. The module `snapshot_file` writes the snapshots.
 
 mod checksums;
 #[cfg(test)]
@@ -24,30 +24,31 @@ use crate::types::{Entry, Event, Key, Revision};
 use crate::view::Applied;
 use crate::wire::{self, Kind, WireError, put_u64, put_u128};
 
-/// A state cannot be used or saved.
+/// The reason why the saved state cannot be loaded or written.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum StateError {
-    /// It differs from what was saved. Wipe it and rebuild.
+    /// The state on disk differs from what was saved. The caller should delete it and rebuild it.
     #[error("the state tree is damaged: {0}")]
     Damaged(String),
-    /// The disk refused.
+    /// A disk operation failed.
     #[error("the state tree cannot be {doing}: {reason}")]
     Io { doing: &'static str, reason: String },
 }
 
-/// Metadata saved with the entries, in the same atomic step.
+/// A summary of a saved state. It is saved in the same atomic step as the state's entries.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Meta {
     pub(crate) applied: Applied,
     pub(crate) revision: Revision,
-    /// Revision after which the history window begins.
+    /// The revision after which the saved watch history begins.
     pub(crate) floor: Revision,
     pub(crate) count: u64,
     pub(crate) digest: u128,
 }
 
 impl Meta {
-    /// Summary of a state that continues at `revision`, without history.
+    /// Returns the summary of the state in `machine`, with `revision` as its current revision and
+    /// an empty watch history.
     pub(crate) fn from_machine(
         machine: &StateMachine,
         applied: Applied,
@@ -58,15 +59,15 @@ impl Meta {
     }
 }
 
-/// A change of one key since the last save. `old` is the entry in the saved
-/// state.
+/// The change of one key since the last save. `old` is the entry in the saved state, and `new` is
+/// the current entry. `None` means that the key is absent.
 #[derive(Debug, Clone)]
 pub(crate) struct EntryChange {
     pub(crate) old: Option<Arc<Entry>>,
     pub(crate) new: Option<Arc<Entry>>,
 }
 
-/// Content of one save.
+/// The data that one save writes: everything that has changed since the previous save.
 #[derive(Debug)]
 pub(crate) struct StateUpdate {
     pub(crate) changes: Vec<EntryChange>,
@@ -75,16 +76,17 @@ pub(crate) struct StateUpdate {
     pub(crate) meta: Meta,
 }
 
-/// A loaded state before its check.
+/// A state that was read from disk, but has not been verified yet.
 #[derive(Debug, Default)]
 pub(crate) struct UnverifiedState {
     pub(crate) meta: Option<Meta>,
     pub(crate) entries: Entries,
-    /// Each with its place within its revision, and the number of events there.
+    /// The saved events. Each event comes with its index among the events of its revision, and with
+    /// the number of events in that revision.
     pub(crate) events: Vec<(Event, u32, u32)>,
 }
 
-/// A loaded state that has passed its check.
+/// A state that was read from disk and has been verified.
 #[derive(Debug)]
 pub(crate) struct LoadedState {
     pub(crate) machine: StateMachine,
@@ -95,21 +97,22 @@ pub(crate) struct LoadedState {
 
 /// A durable copy of the applied state.
 pub(crate) trait StateStore: Send {
-    /// Reads everything.
+    /// Reads the whole saved state, without verifying it.
     fn load(&mut self) -> Result<UnverifiedState, StateError>;
 
-    /// Saves changes durably. A later load sees all of them or finds nothing.
+    /// Saves the changes durably and atomically. A later load returns either all of the changes, or
+    /// no state at all.
     fn save(&mut self, save: &StateUpdate) -> Result<(), StateError>;
 
-    /// Deletes everything.
+    /// Deletes the whole saved state.
     fn delete_all(&mut self) -> Result<(), StateError>;
 
-    /// Bytes that the state takes on its disk.
+    /// Returns the disk space that the saved state takes, in bytes.
     fn size_bytes(&self) -> u64;
 }
 
-/// Accepts a state only if it is complete and unchanged. `None`: nothing was
-/// saved.
+/// Checks that a state from disk is complete and matches its saved summary. Returns `None` if no
+/// state was ever saved.
 pub(crate) fn verify_loaded_state(
     unverified: UnverifiedState,
 ) -> Result<Option<LoadedState>, StateError> {
@@ -135,7 +138,8 @@ pub(crate) fn verify_loaded_state(
     Ok(Some(LoadedState { machine, applied: meta.applied, floor: meta.floor, events }))
 }
 
-/// Checks that every revision in the window has all of its events, in order.
+/// Checks that `events` contains all events of every revision after `floor` up to `newest`, in
+/// order.
 fn check_events(
     events: &[(Event, u32, u32)],
     floor: Revision,
@@ -162,8 +166,8 @@ fn check_events(
     Ok(())
 }
 
-/// Lets events and live entries share equal entries, as they did before they
-/// were saved.
+/// Saves memory by making the loaded events and the live entries share one allocation for each
+/// version of an entry. They shared those allocations before they were saved, too.
 fn deduplicate_event_entries(events: Vec<(Event, u32, u32)>, entries: &Entries) -> Vec<Arc<Event>> {
     let mut newest: HashMap<Key, Arc<Entry>> = HashMap::new();
     let reuse_if_same = |known: Option<&Arc<Entry>>, read: Arc<Entry>| match known {
@@ -185,7 +189,8 @@ fn deduplicate_event_entries(events: Vec<(Event, u32, u32)>, entries: &Entries) 
         .collect()
 }
 
-/// Encodes the record that completes a save.
+/// Encodes a state's summary as a record. The state tree writes this record last, to complete a
+/// save.
 pub(crate) fn encode_meta(meta: &Meta) -> Vec<u8> {
     wire::frame(Kind::Applied, |out| {
         put_u64(out, meta.applied.position.index);
@@ -224,7 +229,7 @@ mod tests {
     use crate::types::{Draft, Txn, Write};
     use crate::view::history::History;
 
-    /// A state machine with its history, and the last save.
+    /// A state machine with its watch history, and the entries and revision of its last save.
     struct TestState {
         machine: StateMachine,
         history: History,

@@ -1,13 +1,14 @@
-//! Snapshots on disk: all live entries at one position of the log, in one file.
+//! Writes and reads snapshot files. A snapshot file contains all live entries at one position of
+//! the log.
 //!
-//! The newest snapshot and the log after it hold the whole state of the store.
-//! The snapshot is complete and durable before older log entries are dropped:
-//! it is written to a temporary file, synced and renamed, then the directory is
-//! synced. Every record has a checksum, and the entries must match the count
-//! and digest in the header, so a damaged snapshot is never used.
+//! The newest snapshot and the log after it together contain the store's whole state. A snapshot is
+//! complete and durable before older log entries are deleted. To ensure this, the snapshot is
+//! written to a temporary file, which is synced and renamed, and then the directory is synced.
+//! Every record has a checksum, and the entries must match the count and the digest in the header.
+//! So a damaged snapshot is never used.
 //!
-//! A file consists of a header, one record per entry in key order, and a
-//! trailer. Each record follows its length.
+//! A file consists of a header, one record for each entry in key order, and a trailer. Each record
+//! is prefixed with its length.
 
 use std::fs::File;
 use std::io::{BufReader, BufWriter, Read, Write};
@@ -20,16 +21,15 @@ use crate::log::Position;
 use crate::state_machine::{Entries, StateMachine};
 use crate::wire::{self, Kind, WireError};
 
-/// Maximum size of a record: more than an entry of the largest transaction
-/// takes.
+/// The maximum size of a record in bytes. It is larger than any entry that a transaction can write.
 const MAX_RECORD_BYTES: u32 = 256 << 20;
 
 const SNAPSHOT_EXTENSION: &str = "snapshot";
 
-/// Extension of a snapshot from the leader that is not adopted yet.
+/// The file extension of a snapshot that was received from the leader but is not in use yet.
 const RECEIVED_EXTENSION: &str = "received";
 
-/// A snapshot cannot be written, or is damaged.
+/// The reason why a snapshot file cannot be written or read.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum SnapshotError {
     /// The disk failed.
@@ -44,14 +44,15 @@ pub(crate) enum SnapshotError {
 }
 
 impl SnapshotError {
-    /// Whether the disk was full, which may be temporary.
+    /// Returns whether the error was caused by a full disk, which may be a temporary problem.
     pub(crate) fn is_disk_full(&self) -> bool {
         use std::io::ErrorKind::{QuotaExceeded, StorageFull};
         matches!(self, Self::Io(error) if matches!(error.kind(), StorageFull | QuotaExceeded))
     }
 }
 
-/// Writes a snapshot and deletes older ones. Durable on return.
+/// Writes a snapshot durably, and then deletes the older snapshots. Returns the size of the new
+/// file in bytes.
 pub(crate) fn write(
     dir: &Path,
     meta: &Meta,
@@ -68,8 +69,8 @@ pub(crate) fn write(
     Ok(bytes)
 }
 
-/// Writes a complete snapshot to `path`. On an error nothing remains: a partial
-/// file would take space that the log needs.
+/// Writes a complete snapshot to `path`, through a temporary file. If writing fails, the temporary
+/// file is removed, because it would take disk space that the log needs.
 fn write_atomically(
     path: &Path,
     meta: &Meta,
@@ -79,7 +80,7 @@ fn write_atomically(
     let temporary_path = path.with_extension("tmp");
     let written = write_temporary_file(&temporary_path, meta, entries, cipher);
     if written.is_err() {
-        // The first error is more useful than one about the removal.
+        // Ignore a failure to remove the file, because the error from writing is more useful.
         let _ = std::fs::remove_file(&temporary_path);
     }
     let bytes = written?;
@@ -109,14 +110,14 @@ fn write_temporary_file(
     Ok(bytes)
 }
 
-/// Removes partial files of a process that ended while it wrote a snapshot.
+/// Removes the temporary files that remain if a process exited while it was writing a snapshot.
 pub(crate) fn remove_unfinished(dir: &Path) -> std::io::Result<()> {
     let is_unfinished =
         |path: &PathBuf| path.extension().is_some_and(|extension| extension == "tmp");
     list_snapshot_files(dir)?.into_iter().filter(is_unfinished).try_for_each(std::fs::remove_file)
 }
 
-/// Reads the newest snapshot; `None` if there is none.
+/// Reads and verifies the newest snapshot in `dir`. Returns `None` if there is no snapshot.
 pub(crate) fn read_newest(
     dir: &Path,
     cipher: &Cipher,
@@ -141,8 +142,8 @@ pub(crate) fn read_newest(
 pub(crate) fn newest_position(dir: &Path) -> Result<Option<Position>, SnapshotError> {
     let Some(path) = newest_path(dir)? else { return Ok(None) };
     let mut file = BufReader::new(File::open(path)?);
-    // A damaged header counts as no snapshot here. An attempt to load the
-    // snapshot reports the error.
+    // A snapshot with a damaged header is treated as missing here. The error is reported only if
+    // the snapshot has to be loaded.
     let meta = read_record(&mut file).and_then(|header| Ok(decode_meta(&header)?));
     Ok(meta.ok().map(|meta| meta.applied.position))
 }
@@ -153,8 +154,8 @@ fn newest_path(dir: &Path) -> std::io::Result<Option<PathBuf>> {
     Ok(list_snapshot_files(dir)?.into_iter().filter(is_complete).max())
 }
 
-/// Writes a snapshot received from the leader beside the current one. Durable
-/// on return.
+/// Durably writes a snapshot that was received from the leader. The current snapshot stays in use
+/// until the new snapshot is adopted.
 pub(crate) fn write_received(
     dir: &Path,
     meta: &Meta,
@@ -166,8 +167,8 @@ pub(crate) fn write_received(
     Ok(())
 }
 
-/// Returns the position of a received snapshot that was not adopted because of
-/// a crash.
+/// Returns the log position of a received snapshot that has not been adopted, for example because
+/// of a crash. Returns `None` if there is no such snapshot.
 pub(crate) fn received_position(dir: &Path) -> Result<Option<Position>, SnapshotError> {
     let mut newest = None;
     for file in std::fs::read_dir(dir)? {
@@ -181,8 +182,8 @@ pub(crate) fn received_position(dir: &Path) -> Result<Option<Position>, Snapshot
     Ok(Some(decode_meta(&read_record(&mut file)?)?.applied.position))
 }
 
-/// Makes the received snapshot of `position` the current one, after the log was
-/// replaced.
+/// Makes the received snapshot at `position` the current snapshot. The caller must have reset the
+/// log first.
 pub(crate) fn adopt_received(dir: &Path, position: Position) -> Result<(), SnapshotError> {
     let path = snapshot_path(dir, position);
     std::fs::rename(path.with_extension(RECEIVED_EXTENSION), &path)?;
@@ -190,17 +191,18 @@ pub(crate) fn adopt_received(dir: &Path, position: Position) -> Result<(), Snaps
     Ok(())
 }
 
-/// Total size of all snapshots.
+/// Returns the total size of all snapshot files in `dir`, in bytes.
 pub(crate) fn total_bytes(dir: &Path) -> std::io::Result<u64> {
     list_snapshot_files(dir)?.iter().map(|path| Ok(path.metadata()?.len())).sum()
 }
 
-/// Names sort in the order of the log.
+/// Returns the path of the snapshot at `position`. The file names sort in the order of their log
+/// positions.
 fn snapshot_path(dir: &Path, position: Position) -> PathBuf {
     dir.join(format!("{:016x}-{:016x}.{SNAPSHOT_EXTENSION}", position.index, position.term))
 }
 
-/// Snapshots and partial files.
+/// Returns the paths of the complete snapshots and the temporary snapshot files in `dir`.
 fn list_snapshot_files(dir: &Path) -> std::io::Result<Vec<PathBuf>> {
     let mut paths = Vec::new();
     for file in std::fs::read_dir(dir)? {
@@ -232,7 +234,7 @@ pub(crate) fn read_record(file: &mut impl Read) -> Result<Vec<u8>, SnapshotError
     if len > MAX_RECORD_BYTES {
         return Err(SnapshotError::Damaged("a record is impossibly long"));
     }
-    // Read through `take`, so that a wrong length costs no memory up front.
+    // Let the buffer grow as data is read, so that a wrong length cannot cause a large allocation.
     let mut record = Vec::new();
     file.take(u64::from(len)).read_to_end(&mut record)?;
     if record.len() < len as usize {

@@ -1,32 +1,33 @@
-//! Saved state in a `sled` tree.
+//! Saves the applied state in a `sled` database, which is called the *state tree*.
 //!
-//! The tree has three kinds of rows, marked by their first byte: entries by
-//! key, events by revision, and one record with count and digest of all
+//! The tree has three kinds of rows, and the first byte of a row's key tells the kind. There are
+//! entries (by key), events (by revision), and one summary with the count and the digest of all
 //! entries.
 //!
-//! Peculiarities of `sled` 0.34 that this module works around:
-//! - An open tree takes tens of megabytes and up to eight threads. A closed one
-//!   takes nothing, once the allocator has returned the memory. So it is open
-//!   only while it is read or saved, which is rare.
-//! - Its `flush` is not an `fsync`; its file is synced here after each save.
-//! - A damaged tree may make it panic, which ends the
-//!   process. So checksums of its files are kept between uses ([`checksums`]),
-//!   and a tree that does not match them is never opened.
-//! - A save interrupted by a crash leaves old and new rows. So a marker file
-//!   exists beside the tree, durably, whenever the tree is in use. If a start
-//!   finds the marker, it discards the tree: snapshot and log hold everything
-//!   except the history window.
-//! - Values above a quarter of a segment go to separate files that leak, so
-//!   records are split into rows of 16 KiB, with segments of 256 KiB. A page
-//!   of several full rows still gets such a file, so the checkpointer measures
-//!   all files and replaces a tree that has grown too large.
-//! - It deadlocks if a slow disk lets writes occupy all seven of its threads: the
-//!   caller holds a lock that they need, and waits for one of them to shrink the
-//!   file. So a save waits for the disk after every few rows. It uses no batches,
-//!   which add writes of their own; the marker makes it atomic.
-//! - After a failed write, closing the tree may wait forever, and hold a lock
-//!   that all trees share. So such a tree is abandoned. That leaks its memory,
-//!   so no further tree is opened until the next start.
+//! This module works around several problems of `sled` 0.34:
+//! - An open tree needs tens of megabytes and up to eight threads. A closed tree needs nothing,
+//!   once the allocator has returned the memory. So the tree is open only while it is read or
+//!   saved, which is rare.
+//! - The `flush` of `sled` does not call `fsync`. So this module syncs the tree's files after each
+//!   save.
+//! - A damaged tree can make `sled` panic, which stops the process. So checksums of the tree's
+//!   files are kept between uses ([`checksums`]), and a tree that does not match its checksums is
+//!   never opened.
+//! - If a crash interrupts a save, the tree contains a mix of old and new rows. So a durable marker
+//!   file exists next to the tree whenever the tree is in use. If the store finds the marker at
+//!   startup, it discards the tree. The snapshot and the log contain the same data, except for the
+//!   watch history.
+//! - `sled` puts values that are larger than a quarter of a segment into separate files, and leaks
+//!   those files. So records are split into rows of 16 KiB, and segments have 256 KiB. A page with
+//!   several full rows still gets a separate file. So the checkpointer measures all files, and
+//!   replaces a tree that has grown too large.
+//! - `sled` deadlocks if the disk is so slow that writes occupy all seven of its worker threads.
+//!   The calling thread then holds a lock that the workers need, and waits for a worker to shrink
+//!   the file. So a save waits for the disk after every few rows. A save also uses no batches,
+//!   because batches cause additional writes. The marker file makes the save atomic instead.
+//! - After a failed write, closing the tree can block forever, while it holds a lock that all trees
+//!   share. So such a tree is abandoned without being closed. That leaks its memory, so the tree is
+//!   not opened again until the process restarts.
 
 use std::cell::Cell;
 use std::fs::{File, TryLockError};
@@ -50,22 +51,24 @@ const META_KEY: &[u8] = b"m";
 const ENTRY_PREFIX: u8 = b'e';
 const EVENT_PREFIX: u8 = b'h';
 
-/// Bytes of a record in one row.
+/// The maximum size of one row's value in bytes. A larger record is split into several rows.
 const ROW_BYTES: usize = 16 << 10;
 const SEGMENT_BYTES: usize = 256 << 10;
 const CACHE_BYTES: u64 = 1 << 20;
 
-/// Rows and their bytes between two flushes. With the pages that they cause to be rewritten, they
-/// were measured to occupy up to five threads. Lower limits would delay a stop on a slow disk.
+/// A save flushes the tree after this many rows, or after `FLUSH_BYTES` bytes. In measurements,
+/// writing that much occupied up to five of `sled`'s threads, including the pages that had to be
+/// rewritten. Lower limits would delay a shutdown on a slow disk.
 const FLUSH_ROWS: usize = 64;
 const FLUSH_BYTES: usize = 48 << 10;
 
-/// A dropped tree closes its files in the background. Number of checks for
-/// that, and pause between them.
+/// After a tree is dropped, `sled` closes its files in the background. These constants are the
+/// number of checks whether the files are closed, and the pause between two checks.
 const CLOSE_TRIES: u32 = 400;
 const CLOSE_PAUSE: Duration = Duration::from_millis(5);
 
-/// A tree in a directory. It is open only during a load or save.
+/// The saved state in a `sled` database in one directory. The database is open only during a load
+/// or a save.
 pub(crate) struct TreeState {
     dir: PathBuf,
     cipher: Arc<Cipher>,
@@ -78,12 +81,13 @@ impl TreeState {
         Self { dir: dir.to_path_buf(), cipher, is_abandoned: false.into() }
     }
 
-    /// Marker file that exists while the tree is in use.
+    /// Returns the path of the marker file that exists while the tree is in use.
     fn busy_marker_path(&self) -> PathBuf {
         self.dir.with_extension("busy")
     }
 
-    /// List of checksums that is valid while the tree is not in use.
+    /// Returns the path of the file with the checksums of the tree's files. The checksums are valid
+    /// only while the tree is closed.
     fn checksums_path(&self) -> PathBuf {
         self.dir.with_extension("sums")
     }
@@ -102,8 +106,8 @@ impl TreeState {
             .map_err(|error| tree_io_error("opened", &error))
     }
 
-    /// Opens the tree for `work`. Returns when the tree is closed, no thread
-    /// writes to its files any more, and their checksums are durable.
+    /// Opens the tree, runs `work` on it, and closes it again. After a success, no thread writes to
+    /// the tree's files any more, and their checksums are durable.
     fn with_open_tree<T>(
         &self,
         work: impl FnOnce(&Db) -> Result<T, StateError>,
@@ -126,18 +130,20 @@ impl TreeState {
     fn abandon_without_closing(&self, db: Db) {
         std::mem::forget(db);
         self.is_abandoned.set(true);
-        // The file stays open, so deleting it would not free its space.
+        // Truncate the database file to free its space. Deleting the file would not free the space,
+        // because the abandoned tree keeps the file open.
         let _ = File::options().write(true).truncate(true).open(self.dir.join("db"));
     }
 
-    /// `sled` holds a lock on its file for as long as any of its threads may
-    /// write to it.
+    /// Waits until `sled` has closed the tree. `sled` holds a lock on its file for as long as any
+    /// of its threads may write to the file, so this method waits for that lock.
     fn wait_until_closed(&self) -> Result<(), StateError> {
         let file =
             File::open(self.dir.join("db")).map_err(|error| tree_io_error("closed", &error))?;
         for _ in 0..CLOSE_TRIES {
             match file.try_lock() {
-                // Closing the file would leave the lock with a child process that is just starting.
+                // Unlock explicitly. A child process that is just starting has a copy of the file
+                // descriptor, and would keep the lock if the file were only closed.
                 Ok(()) => return file.unlock().map_err(|error| tree_io_error("closed", &error)),
                 Err(TryLockError::WouldBlock) => std::thread::sleep(CLOSE_PAUSE),
                 Err(TryLockError::Error(error)) => return Err(tree_io_error("closed", &error)),
@@ -199,7 +205,7 @@ impl TreeState {
                 writer.put_record(EVENT_PREFIX, &event_name(event.revision, index), &frame, 0)?;
             }
         }
-        // Events that left the history window since the last save.
+        // Delete the events that have left the history window since the last save.
         let first_kept_key =
             row_key(EVENT_PREFIX, &event_name(Revision(save.meta.floor.0 + 1), 0), 0);
         for key in db.range(vec![EVENT_PREFIX]..first_kept_key).keys() {
@@ -224,8 +230,8 @@ impl StateStore for TreeState {
         {
             return Err(StateError::Damaged("its files do not match their checksums".into()));
         }
-        // After a crash of the process the marker remains; after a power cut
-        // the files do not match their checksums. So the marker needs no sync.
+        // This marker does not need a sync. If the process crashes, the marker remains. If the
+        // power fails, modified files no longer match their checksums.
         std::fs::write(&marker, b"").map_err(|error| tree_io_error("opened", &error))?;
         let state = self.with_open_tree(|db| self.read_state(db))?;
         remove_file_if_exists(&marker)?;
@@ -248,21 +254,23 @@ impl StateStore for TreeState {
     fn size_bytes(&self) -> u64 {
         let files = checksums::list_files_recursively(&self.dir).unwrap_or_default();
         let metadata = files.iter().filter_map(|file| file.metadata().ok());
-        // Holes count too: the checksums read them.
+        // Count the holes in sparse files too, because computing the checksums has to read them.
         metadata.map(|file| file.len().max(file.blocks() * 512)).sum()
     }
 }
 
-/// Writes rows, no faster than the disk takes them.
+/// Writes rows to the tree, and flushes regularly so that the writes never get far ahead of the
+/// disk.
 struct RowWriter<'a> {
     db: &'a Db,
-    /// Rows since the last flush, and their size.
+    /// The number of rows that were written since the last flush. `bytes` is their total size.
     rows: usize,
     bytes: usize,
 }
 
 impl RowWriter<'_> {
-    /// Replaces a record of `old_rows` rows; an empty record deletes it.
+    /// Writes `record` in place of an old record that occupies `old_rows` rows. If `record` is
+    /// empty, the old record is deleted.
     fn put_record(
         &mut self,
         kind: u8,
@@ -277,7 +285,7 @@ impl RowWriter<'_> {
         Ok(())
     }
 
-    /// Replaces or removes a row.
+    /// Writes `value` to the row `key`, or removes the row if `value` is `None`.
     fn set_row(&mut self, key: &[u8], value: Option<&[u8]>) -> Result<(), StateError> {
         let replaced = match value {
             Some(value) => self.db.insert(key, value),
@@ -296,7 +304,8 @@ impl RowWriter<'_> {
     }
 }
 
-/// Joins the rows of each record of `kind`.
+/// Reads all records of one kind by joining their rows, and calls `on_record` with the name and the
+/// bytes of each record.
 fn read_records(
     db: &Db,
     kind: u8,
@@ -325,9 +334,9 @@ fn read_records(
     if record.is_empty() { Ok(()) } else { on_record(&name, &record) }
 }
 
-/// Returns the key of a row. A zero byte ends the name, so that no name is a
-/// prefix of another row's key. Names with text have no zero bytes, and names
-/// of events have a fixed length.
+/// Returns the key of row `number` of a record. An entry's name is followed by a zero byte, so that
+/// the name is never a prefix of another entry's row key. This works because entry names contain no
+/// zero bytes. Event names need no such byte, because they have a fixed length.
 fn row_key(kind: u8, name: &[u8], number: u32) -> Vec<u8> {
     let mut key = Vec::with_capacity(1 + name.len() + 5);
     key.push(kind);
@@ -350,7 +359,8 @@ fn event_name(revision: Revision, index: u32) -> [u8; 12] {
     name
 }
 
-/// Each event with its place among those of its revision, and their number.
+/// Yields each event together with its index among the events of its revision, and with the number
+/// of events in that revision.
 pub(super) fn number_within_revisions(
     events: &[Arc<Event>],
 ) -> impl Iterator<Item = (&Arc<Event>, u32, u32)> {
@@ -396,7 +406,8 @@ mod tests {
         let (done_tx, done_rx) = std::sync::mpsc::channel();
         std::thread::spawn(move || {
             let failed = failing.with_open_tree(|db| {
-                // As on a full disk, `sled` cannot create the file of a large page.
+                // Remove the directory for large pages, so that `sled` cannot create a file there.
+                // A full disk has the same effect.
                 std::fs::remove_dir(failing.dir.join("blobs")).unwrap();
                 fill(db)
             });

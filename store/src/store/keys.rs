@@ -1,10 +1,13 @@
 //! Changes the encryption key of a running member.
 //!
-//! A rotation has three steps, and every member must finish one before any begins the next:
-//! [`Store::add_key`], [`Store::use_key`], [`Store::reencrypt`]. Each is safe to repeat.
+//! The members share encrypted values, so no member may encrypt with a new key before all members
+//! can decrypt with it. A key rotation therefore has three steps: [`Store::add_key`],
+//! [`Store::use_key`] and [`Store::reencrypt`]. Every member must finish a step before any member
+//! begins the next step. Each step is safe to repeat.
 //!
-//! The store saves no key. Its caller brings the key to all members, keeps them in step,
-//! and passes both keys to every start until the last step has succeeded.
+//! The store does not save any key. The caller must bring the new key to all members, and
+//! coordinate the steps. Until the last step has succeeded, the caller must pass both keys to every
+//! start of the store.
 
 use std::path::PathBuf;
 
@@ -15,7 +18,7 @@ use crate::etcd::Writer;
 use crate::messages::request::Request;
 use crate::types::StoreError;
 
-/// The place of a store's ciphertext.
+/// The place where a store saves its data, including the encrypted values.
 pub(super) enum StorageBackend {
     Memory,
     Disk(PathBuf),
@@ -23,26 +26,28 @@ pub(super) enum StorageBackend {
 }
 
 impl Store {
-    /// The [`key_id`](crate::key_id) of the key that encrypts.
+    /// Returns the [`key_id`](crate::key_id) of the key with which new values are encrypted.
     pub fn key_id(&self) -> String {
         self.inner.cipher.current_key_id()
     }
 
-    /// Lets this member decrypt values under `key`.
+    /// Lets this member decrypt values that were encrypted with `key`.
     pub fn add_key(&self, key: &[u8; 32]) -> Result<(), StoreError> {
         self.inner.cipher.add_key(key, false).map_err(encryption_to_store_error)
     }
 
-    /// Encrypts with `key` from now on. Waits for commits under the former key.
+    /// Encrypts all new values with `key`. First waits for the running commits that use the
+    /// previous key.
     pub async fn use_key(&self, key: &[u8; 32]) -> Result<(), StoreError> {
         let _exclusive_guard = self.inner.key_change_lock.write().await;
         self.inner.cipher.add_key(key, true).map_err(encryption_to_store_error)
     }
 
-    /// Replaces this member's files, or the live values in etcd, by ones under the current key.
-    /// Afterwards the store opens with that key alone. Reads and writes go on meanwhile.
+    /// Encrypts all saved data again with the current key. This rewrites this member's files, or
+    /// the current values in etcd. Afterwards the store can be opened with that key alone. Reads
+    /// and writes continue in the meantime.
     pub async fn reencrypt(&self) -> Result<(), StoreError> {
-        // The last writes under a former key must be applied.
+        // Wait until the last writes that used the previous key are applied.
         let snapshot = self.snapshot_latest().await?;
         let dir = match &self.inner.backend {
             StorageBackend::Memory => return Ok(()),

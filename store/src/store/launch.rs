@@ -1,4 +1,9 @@
-//! Starts the driver's thread, and reports its end.
+//! Starts the driver's thread, and reports why the thread has stopped.
+//!
+//! Opening a store waits for the disk, which an asynchronous task must not do. So the new thread
+//! opens the files and applies the log itself, while the caller waits on a channel. When the thread
+//! stops, even by a panic, it publishes the reason, so that later requests fail with a useful
+//! error.
 
 use std::fs::File;
 use std::path::PathBuf;
@@ -33,6 +38,7 @@ use crate::types::{Revision, StoreError};
 use crate::view::history::History;
 use crate::view::{Applied, Shared, View};
 
+/// Creates an empty log and an empty state for a store that has no disk.
 fn empty_parts_in_memory(
     member: u64,
     members: Members,
@@ -52,7 +58,7 @@ fn empty_parts_in_memory(
     })
 }
 
-/// Settings of a store that do not depend on its files.
+/// The settings of a store that do not depend on its files.
 pub(super) struct LaunchSettings {
     pub(super) cipher: Arc<Cipher>,
     pub(super) backend: StorageBackend,
@@ -61,8 +67,9 @@ pub(super) struct LaunchSettings {
     pub(super) election_timeout: Duration,
     /// Address and name of this member.
     pub(super) contact: Option<Contact>,
+    /// Sends messages to the other members.
     pub(super) transport: Arc<dyn Transport>,
-    /// The same transport, if it accepts incoming streams.
+    /// The same object as `transport`, if the transport accepts connections from other members.
     pub(super) streams: Option<Arc<Streams>>,
 }
 
@@ -85,7 +92,7 @@ impl LaunchSettings {
         })
     }
 
-    /// Adds keys for decryption.
+    /// Adds keys that the store uses only for decryption.
     pub(super) fn with_decryption_keys(self, keys: &[[u8; 32]]) -> Result<Self, StoreError> {
         for key in keys {
             self.cipher.add_key(key, false).map_err(encryption_to_store_error)?;
@@ -93,8 +100,8 @@ impl LaunchSettings {
         Ok(self)
     }
 
-    /// Creates the handle of a store that runs in `thread`, or in a task that
-    /// ends when `requests_tx` is dropped.
+    /// Creates the handle for a running store. `thread` is the driver's thread. It is `None` on
+    /// etcd, where a task serves the requests until `requests_tx` is dropped.
     pub(super) fn into_store(
         self,
         shared: Arc<Shared>,
@@ -120,7 +127,8 @@ impl LaunchSettings {
     }
 }
 
-/// A store that is starting. Boxed, or each crate that opens one would compile the Raft core.
+/// The future of a store that is starting. It is boxed, because otherwise each crate that opens a
+/// store would compile the Raft core again.
 type StartFuture = Pin<Box<dyn Future<Output = Result<Store, StoreError>> + Send>>;
 
 /// Starts a store in `config.dir`.
@@ -129,7 +137,7 @@ pub(super) fn start_on_disk(settings: LaunchSettings, config: StoreConfig) -> St
     Box::pin(spawn_driver(settings, move || disk::open(&config, cipher)))
 }
 
-/// Starts a `member` of a group without a disk.
+/// Starts a store that has no disk, as the member with the id `member`.
 pub(super) fn start_in_memory(
     settings: LaunchSettings,
     member: u64,
@@ -139,8 +147,8 @@ pub(super) fn start_in_memory(
     Box::pin(spawn_driver(settings, move || empty_parts_in_memory(member, members, &config)))
 }
 
-/// Starts the driver's thread. The thread itself opens the files, because that
-/// waits for the disk.
+/// Starts the driver's thread, and waits until the store is ready. The new thread calls `open`,
+/// because opening the files waits for the disk.
 pub(super) async fn spawn_driver<L: LogStore>(
     settings: LaunchSettings,
     open: impl FnOnce() -> Result<DriverParts<L>, StoreError> + Send + 'static,
@@ -241,27 +249,33 @@ impl ReplacedMarker {
     }
 }
 
-/// Settings for the driver's thread.
+/// The settings that are moved to the driver's thread.
 struct DriverSettings {
     cipher: Arc<Cipher>,
     election_timeout: Duration,
     timeout_ticks: u64,
     contact: Option<Contact>,
     transport: Arc<dyn Transport>,
+    /// Lets peers and the checkpointer send requests to the driver. The sender is weak, so that it
+    /// does not keep the store open.
     requests_tx: mpsc::WeakSender<Request>,
 }
 
-/// A started driver. A group of one has a leader.
+/// A driver that has applied its log and is ready to serve requests.
 struct StartedDriver<L: LogStore> {
     driver: Driver<L>,
     shared: Arc<Shared>,
+    /// The lock on the store's directory.
     lock: Option<File>,
 }
 
+/// Opens the store's files, creates the core and the driver, and applies the log. When this
+/// returns, a group with one member has a leader.
 fn start_driver<L: LogStore>(
     open: impl FnOnce() -> Result<DriverParts<L>, StoreError>,
     settings: DriverSettings,
 ) -> Result<StartedDriver<L>, StoreError> {
+    // Load the saved state, and publish it to readers.
     let DriverParts { member, log, machine, applied, history, checkpointer, kept_log_bytes, lock } =
         open()?;
     let shared = Arc::new(Shared::new(View::new(&machine, applied.clone(), history)));
@@ -292,7 +306,8 @@ fn start_driver<L: LogStore>(
     Ok(StartedDriver { driver, shared, lock })
 }
 
-/// Reports the reason for the driver's end, even after a panic.
+/// Publishes the reason why the driver has stopped. If the driver panics, dropping this value
+/// reports the panic.
 struct StopReporter(Arc<Shared>);
 
 impl StopReporter {

@@ -1,5 +1,12 @@
-//! [`Store`], the handle for all users of the store. `launch` starts its thread,
-//! `validate` checks transactions, `keys` changes its encryption key.
+//! [`Store`], the handle through which all other code uses the store.
+//!
+//! Many asynchronous tasks use the store at the same time, but only one thread, the driver, may
+//! write to it. So the handle validates and encodes a write on the caller's task, sends it to the
+//! driver's queue, and waits for the answer. Most reads and all watches do not need the driver.
+//! They use the state that the driver has published (see `view`).
+//!
+//! `launch` starts the driver's thread, `validate` checks transactions, and `keys` changes the
+//! encryption key.
 
 mod keys;
 mod launch;
@@ -39,36 +46,45 @@ use keys::{StorageBackend, encryption_to_store_error};
 use launch::{LaunchSettings, start_in_memory, start_on_disk};
 use validate::{TxnLimits, validate_txn};
 
-/// A revisioned key-value store. Clones share one store, which closes on
-/// request or when the last clone is dropped.
+/// A handle to the key-value store. All clones share one store. The store closes when
+/// [`Store::close`] is called, or when the last clone is dropped.
 #[derive(Clone)]
 pub struct Store {
     inner: Arc<StoreInner>,
 }
 
+/// The state that all clones of a [`Store`] share.
 struct StoreInner {
+    /// The state that the driver publishes for reads and watches.
     shared: Arc<Shared>,
+    /// Encrypts the values that a transaction marks as encrypted.
     cipher: Arc<Cipher>,
-    /// Shared by commits of encrypted values, so that a change of key can wait for them.
+    /// Each commit with encrypted values holds this lock for reading. A change of the encryption
+    /// key takes it for writing, and so waits for those commits.
     key_change_lock: RwLock<()>,
+    /// The place where the data is saved.
     backend: StorageBackend,
+    /// Provides the recovery data that backups include.
     recovery_source: Mutex<Option<Arc<RecoverySource>>>,
+    /// The queue of requests to the driver, or to the task that writes to etcd.
     requests_tx: mpsc::Sender<Request>,
     limits: TxnLimits,
     request_timeout: Duration,
+    /// The connections to the other members, if the store has peers.
     streams: Option<Arc<Streams>>,
-    /// Thread of the driver, until it is joined.
+    /// The driver's thread. It is `None` on etcd, and after `close` has joined the thread.
     thread: Mutex<Option<JoinHandle<()>>>,
 }
 
 impl Store {
-    /// Opens the store in `config.dir`, or creates one. When this returns, all
-    /// acknowledged writes are readable and the store takes new ones.
+    /// Opens the store in `config.dir`, or creates a new store there. When this returns, all
+    /// acknowledged writes are readable, and the store accepts new writes.
     pub async fn open(config: StoreConfig) -> Result<Self, StoreError> {
         Self::open_with_keys(config, &[]).await
     }
 
-    /// Like [`Store::open`], for a store that may hold or receive values under `other_keys`.
+    /// Like [`Store::open`], but the store can also decrypt values that were encrypted with one of
+    /// `other_keys`.
     pub async fn open_with_keys(
         config: StoreConfig,
         other_keys: &[[u8; 32]],
@@ -76,8 +92,9 @@ impl Store {
         Self::open_with_timeout(config, other_keys, DEFAULT_ELECTION_TIMEOUT).await
     }
 
-    /// Like [`Store::open_with_keys`], with another least election time-out than one second. A
-    /// longer one also lengthens the time-outs of requests and of connections to peers.
+    /// Like [`Store::open_with_keys`], but also sets the minimum election timeout, which is at
+    /// least one second. A longer election timeout also lengthens the timeouts of requests and of
+    /// connections to peers.
     pub async fn open_with_timeout(
         config: StoreConfig,
         other_keys: &[[u8; 32]],
@@ -97,20 +114,21 @@ impl Store {
         start_on_disk(settings, config).await
     }
 
-    /// Opens a store on an external etcd cluster. When this returns, everything
-    /// in it is readable; a leader is elected soon after.
+    /// Opens a store on an external etcd cluster. When this returns, all data in etcd is readable.
+    /// A leader is elected soon afterwards.
     pub async fn etcd(config: EtcdConfig) -> Result<Self, StoreError> {
         Self::etcd_with_keys(config, &[], true).await
     }
 
-    /// Like [`Store::etcd`], but does not reserve an empty etcd for this encryption key:
-    /// the caller expects data there, and will close an empty store.
+    /// Like [`Store::etcd`], but does not reserve an empty etcd for this encryption key. Use this
+    /// if you expect etcd to contain data, and will close the store if it is empty.
     pub async fn existing_etcd(config: EtcdConfig) -> Result<Self, StoreError> {
         Self::etcd_with_keys(config, &[], false).await
     }
 
-    /// Like [`Store::etcd`], or without `reserve` like [`Store::existing_etcd`], for an etcd
-    /// that may hold values under `other_keys`.
+    /// Opens a store on an etcd that may contain values encrypted with one of `other_keys`. If
+    /// `reserve` is true, this works like [`Store::etcd`], and otherwise like
+    /// [`Store::existing_etcd`].
     pub async fn etcd_with_keys(
         config: EtcdConfig,
         other_keys: &[[u8; 32]],
@@ -129,15 +147,15 @@ impl Store {
         Ok(settings.into_store(shared, requests_tx, None))
     }
 
-    /// Creates a store in memory, for tests: the same code without a disk.
+    /// Creates a store in memory, for tests. It runs the same code as a real store, but has no
+    /// disk.
     pub async fn memory() -> Result<Self, StoreError> {
         let config = StoreConfig::new("", [0; 32]);
         start_in_memory(launch_settings(&config)?, 1, Members::with_single_voter(1), config).await
     }
 
-    /// Creates a group of `size` stores in memory over `network`, for tests.
-    /// Returns them in the order of their ids, from 1, without waiting for a
-    /// leader.
+    /// Creates a Raft group of `size` stores in memory, for tests. The stores communicate over
+    /// `network`. Returns them ordered by member id, starting at 1, and does not wait for a leader.
     pub async fn memory_group(size: u64, network: &MemoryNetwork) -> Result<Vec<Self>, StoreError> {
         let mut stores = Vec::new();
         for id in 1..=size {
@@ -151,14 +169,14 @@ impl Store {
         Ok(stores)
     }
 
-    /// Changes the group's members, through any member. Returns the id of the
-    /// changed member.
+    /// Changes the members of the Raft group. This works on any member, not only on the leader.
+    /// Returns the id of the member that was added, changed or removed.
     pub async fn change_members(&self, change: Change) -> Result<u64, StoreError> {
         self.send_request_with_timeout(|reply| Request::Change { change, reply }).await
     }
 
-    /// Transfers the leadership to another member, if this one leads and
-    /// another can. Waits up to an election time-out for the new leader.
+    /// Transfers the leadership to another member, if this member is the leader and another member
+    /// can take over. Waits at most one election timeout for the new leader.
     pub async fn hand_over(&self) -> Result<(), StoreError> {
         let mut leadership_rx = self.leadership();
         let old_term = leadership_rx.borrow().term;
@@ -181,8 +199,8 @@ impl Store {
         Ok(())
     }
 
-    /// Serves a stream from a peer until it ends. The caller has verified by
-    /// its certificate that the peer may be a member.
+    /// Serves a connection from another member until the connection closes. The caller must already
+    /// have checked, by the peer's certificate, that the peer is allowed to be a member.
     pub async fn accept_peer(
         &self,
         stream: impl AsyncRead + AsyncWrite + Unpin,
@@ -193,8 +211,8 @@ impl Store {
         }
     }
 
-    /// Status of all members, as far as this one knows. Only the leader knows
-    /// the progress of the others.
+    /// Returns the status of all members, as far as this member knows it. Only the leader knows the
+    /// progress of the other members.
     pub fn members(&self) -> Vec<MemberStatus> {
         let shared = &self.inner.shared;
         let leader = shared.leadership_tx.borrow().leader;
@@ -214,25 +232,25 @@ impl Store {
         members.ids().iter().map(member_status).collect()
     }
 
-    /// Whether the state is in etcd. Such a store has no members.
+    /// Returns whether the data is in an external etcd. Such a store has no Raft members.
     pub fn is_etcd(&self) -> bool {
         matches!(self.inner.backend, StorageBackend::Etcd(_))
     }
 
-    /// Notifies of changes of [`Store::members`] through the log.
+    /// Returns a channel that is notified whenever a log entry changes the list of
+    /// [`Store::members`]. Its value counts the changes.
     pub fn members_changed(&self) -> watch::Receiver<u64> {
         self.inner.shared.members_tx.subscribe()
     }
 
-    /// Identifies this group among others with the same CA; see
-    /// [`StoreConfig::force_new_group`].
+    /// Returns the id that distinguishes this Raft group from other groups with the same
+    /// certificate authority. See [`StoreConfig::force_new_group`].
     pub fn group(&self) -> u64 {
         self.inner.shared.view.read().applied.members.group
     }
 
-    /// Commits a transaction. When this returns `Ok`, the transaction is
-    /// durable and applied; on [`StoreError::Unavailable`] it may still take
-    /// effect.
+    /// Commits a transaction. If this returns `Ok`, the transaction is on disk and applied. After
+    /// [`StoreError::Unavailable`], the transaction may still take effect later.
     pub async fn commit(&self, txn: Txn) -> Result<Committed, StoreError> {
         validate_txn(&txn, &self.inner.limits)?;
 
@@ -252,8 +270,8 @@ impl Store {
         self.send_request_with_timeout(|reply| Request::Commit { txn, reply }).await
     }
 
-    /// Returns the newest applied state. It includes all writes that this
-    /// process was answered before.
+    /// Returns the newest state that this member has applied. It includes every write that was
+    /// acknowledged to this process, but may lack recent writes through other members.
     pub fn snapshot(&self) -> Snapshot {
         self.inner.shared.view.read().snapshot.clone()
     }
@@ -261,14 +279,16 @@ impl Store {
     /// Returns a state that includes all writes acknowledged by any member
     /// before the call.
     pub async fn snapshot_latest(&self) -> Result<Snapshot, StoreError> {
+        // A leader that is the only voter already has all writes, so it need not ask the group.
         if let Some(snapshot) = self.inner.shared.sole_leader_snapshot()? {
             return Ok(snapshot);
         }
         self.snapshot_confirmed().await
     }
 
-    /// Like [`Store::snapshot_latest`], but a sole voter too waits for the write that is under
-    /// way. So this hangs with the disk, as a health check needs.
+    /// Like [`Store::snapshot_latest`], but always asks the driver, even if this member is the only
+    /// voter. The call therefore hangs if the disk hangs in a write, which is what a health check
+    /// needs.
     pub async fn snapshot_confirmed(&self) -> Result<Snapshot, StoreError> {
         self.send_request_with_timeout(|reply| Request::Read { reply }).await
     }
@@ -279,8 +299,8 @@ impl Store {
         self.inner.shared.snapshot_at(revision)
     }
 
-    /// Keeps a snapshot for [`Store::snapshot_at`], so that the pages of one
-    /// list are consistent. Limits: 64 snapshots, ten minutes each.
+    /// Keeps a snapshot available for [`Store::snapshot_at`], so that all pages of one list show
+    /// the same revision. At most 64 snapshots are kept, each for ten minutes.
     pub fn pin(&self, snapshot: &Snapshot) {
         let shared = &self.inner.shared;
         let is_first_pin = shared.pin_snapshot(snapshot);
@@ -291,8 +311,8 @@ impl Store {
         }
     }
 
-    /// Returns a backup with all writes acknowledged before the call, as a file
-    /// in pieces.
+    /// Returns a backup that contains all writes that were acknowledged before the call. The backup
+    /// yields the bytes of its file piece by piece.
     pub async fn backup(&self) -> Result<Backup, StoreError> {
         // Wait until this member has all acknowledged writes. Then take the snapshot and its
         // digest under one lock, so that they match.
@@ -318,24 +338,27 @@ impl Store {
         Backup::new(&snapshot, digest, cipher, recovery_data).map_err(encryption_to_store_error)
     }
 
-    /// Lets later backups carry the data of `source`; see [`recovery_data`](crate::recovery_data).
+    /// Sets the function that provides the recovery data for all later backups. See
+    /// [`recovery_data`](crate::recovery_data).
     pub fn set_recovery_source(&self, source: Arc<RecoverySource>) {
         *self.inner.recovery_source.lock() = Some(source);
     }
 
-    /// Drops the history up to `revision`: watches can resume only after it.
-    /// The limits of age and size apply without this call.
+    /// Drops the events up to and including `revision` from the history, so that watches cannot
+    /// resume from an earlier revision. The history's limits on age and size apply even without
+    /// this call.
     pub fn compact(&self, revision: Revision) -> Result<(), StoreError> {
         self.inner.shared.compact_history(revision)
     }
 
-    /// Watches the changes of `range` after revision `after`, usually that of a
-    /// snapshot listed before.
+    /// Watches the changes of the keys in `range` after the revision `after`. This is usually the
+    /// revision of a snapshot that the caller has listed.
     pub fn watch(&self, range: KeyRange, after: Revision) -> Result<Watch, StoreError> {
         self.watch_ranges(vec![range], after)
     }
 
-    /// As [`Store::watch`], for several ranges in the order of their revisions.
+    /// Like [`Store::watch`], but for several ranges. The events of all ranges arrive in the order
+    /// of their revisions.
     pub fn watch_ranges(
         &self,
         ranges: Vec<KeyRange>,
@@ -349,12 +372,12 @@ impl Store {
         self.inner.shared.view.read().snapshot.revision()
     }
 
-    /// Bytes of all live keys and values.
+    /// Returns the total size of all current keys and values.
     pub fn bytes(&self) -> u64 {
         self.inner.shared.view.read().bytes
     }
 
-    /// Watches the leadership.
+    /// Returns a channel that always contains the current Raft term and leader.
     pub fn leadership(&self) -> watch::Receiver<Leadership> {
         self.inner.shared.leadership_tx.subscribe()
     }
@@ -394,27 +417,26 @@ impl Store {
         self.inner.shared.counters.last_term.load(Ordering::Relaxed)
     }
 
-    /// The current election time-out. It exceeds a second while disks or links are slow, so other
-    /// waits for the group can follow it.
+    /// Returns the current election timeout. It grows beyond one second while disks or networks are
+    /// slow. Other code that waits for the group can scale its own timeouts with it.
     pub fn election_timeout(&self) -> Duration {
         let ticks = self.inner.shared.counters.election_ticks.load(Ordering::Relaxed);
         DEFAULT_ELECTION_TIMEOUT.max(TICK * ticks as u32)
     }
 
-    /// This member's last slow sync.
+    /// Returns this member's last unusually slow disk sync, if there was one.
     pub fn slow_sync(&self) -> Option<SlowSync> {
         *self.inner.shared.counters.slow_sync.lock()
     }
 
-    /// The time for which this member has known each revision. All are zero on etcd, and on a
+    /// Returns how long this member has known each revision. All ages are zero on etcd, and on a
     /// member without peers.
     pub fn ages(&self) -> Ages {
         self.inner.shared.ages.lock().clone()
     }
 
-    /// Waits for a permanent failure of the store and returns it. The process
-    /// must then stop: nothing more can be saved. Never returns after a clean
-    /// close.
+    /// Waits until the store fails permanently, and returns the error. The process must then stop,
+    /// because nothing more can be saved. If the store is closed normally, this never returns.
     pub async fn failed(&self) -> StoreError {
         let mut stop_reason_rx = self.inner.shared.stop_reason_tx.subscribe();
         loop {
@@ -435,7 +457,7 @@ impl Store {
         }
     }
 
-    /// Saves the state and stops. All clones then return
+    /// Saves the state and stops the store. Afterwards, requests through any clone fail with
     /// [`StoreError::Closed`].
     pub async fn close(self) -> Result<(), StoreError> {
         let result = self.send_request(|reply| Request::Close { reply }).await;
@@ -470,7 +492,7 @@ impl Store {
         }
     }
 
-    /// Like [`Store::exchange`], with a time-out.
+    /// Like [`Store::send_request`], but fails with `Unavailable` if no answer arrives in time.
     async fn send_request_with_timeout<T>(
         &self,
         make_request: impl FnOnce(Reply<T>) -> Request,

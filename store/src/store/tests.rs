@@ -1,4 +1,4 @@
-//! Stores with a failing or slow disk.
+//! Tests of a store whose disk fails or is slow.
 
 use bytes::Bytes;
 use raft::eraftpb::{Entry, HardState};
@@ -14,10 +14,10 @@ use crate::types::{Draft, Key, Write};
 use crate::view::Applied;
 use crate::view::history::History;
 
-/// A delay of the disk that outlasts requests.
+/// A disk delay that is longer than the request timeout in these tests.
 const STUCK_DISK_DELAY: Duration = Duration::from_secs(1);
 
-/// A log whose disk is full after some appends, or slow.
+/// A log that delays each append, and reports a full disk after a given number of appends.
 struct FaultyLog {
     log: MemoryLog,
     appends_left: u32,
@@ -107,7 +107,7 @@ fn put_txn(key: &str) -> Txn {
 
 #[tokio::test]
 async fn a_failing_disk_ends_the_store() {
-    // The first append is the vote and the entry that begins the term.
+    // The store's start already appends once, to save the vote and the first entry of the term.
     assert!(matches!(store_with_faulty_log(0, Duration::ZERO).await, Err(StoreError::Disk(_))));
     let store = store_with_faulty_log(4, Duration::ZERO).await.unwrap();
     let mut watch = store.watch(KeyRange::all(), Revision(0)).unwrap();
@@ -161,7 +161,7 @@ async fn requests_time_out_on_a_stuck_disk() {
     let error = store.commit(put_txn("a")).await.unwrap_err();
     assert!(matches!(error, StoreError::Unavailable(_)), "{error}");
     assert!(error.is_retryable());
-    // "May still take effect": here it does.
+    // A write that has timed out may still take effect. This write does, so the watch sees it.
     store.watch(KeyRange::all(), Revision(0)).unwrap().next().await.unwrap();
     store.close().await.unwrap();
 }

@@ -1,26 +1,28 @@
 //! Validates transactions before they enter the log.
 //!
-//! This runs on the caller's task. Every valid transaction can be applied on
-//! every member, at any later time.
+//! A committed log entry cannot be taken back, so every member must be able to apply it, at any
+//! later time. The checks in this file reject a transaction for which that is not certain. They run
+//! on the caller's task.
 
 use std::collections::HashSet;
 
 use crate::types::{Compare, StoreError, Txn, Write};
 
-/// Maximum length of a key. Kubernetes names have at most 253 characters per
-/// part.
+/// The maximum length of a key. For comparison, each Kubernetes name in a key has at most 253
+/// characters.
 const MAX_KEY_BYTES: usize = 4096;
 
 /// Maximum number of conditions and writes in one transaction.
 const MAX_OPERATIONS: usize = 4096;
 
-/// Configurable limits.
+/// The limits on transactions that the store's configuration can change.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct TxnLimits {
+    /// The maximum total size of the keys and values in one transaction.
     pub(crate) txn_bytes: usize,
 }
 
-/// Refuses transactions that could never be applied.
+/// Rejects a transaction that is too large or malformed, and so could never be applied.
 pub(crate) fn validate_txn(txn: &Txn, limits: &TxnLimits) -> Result<(), StoreError> {
     let invalid = |reason: String| Err(StoreError::Invalid(reason));
     if txn.compares.len() + txn.writes.len() > MAX_OPERATIONS {

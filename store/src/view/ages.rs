@@ -1,18 +1,24 @@
-//! Ages of revisions: the time for which this member has known each one.
+//! Records the age of each revision, which is the time for which this member has known it.
 //!
-//! Only time in which this process ran and had a leader counts, because only then could a client
-//! have written a later revision. A new leader's controllers continue their waits from these ages.
-//! An age is too high by one election time-out for each leader that died, and too low by a
-//! sixteenth at most, or by an extremely slow sync.
+//! Some controllers act if an object has not changed for a certain time. When another master
+//! becomes the leader, its controllers use these ages to continue such waits instead of restarting
+//! them.
+//!
+//! Time counts only while this process runs and the group has a leader, because only then could a
+//! client have written a later revision. The ages are approximate. An age is too high by one
+//! election timeout for each leader that has died. It is too low by at most a sixteenth, or by the
+//! duration of an extremely slow disk sync.
 
 use std::time::Duration;
 
 use crate::types::Revision;
 
-/// Number of marks above which they are thinned out. Those of a year fit.
+/// If there are more samples than this, some are dropped. After that, the samples of a whole year
+/// fit within this limit.
 const MAX_SAMPLES: usize = 1024;
 
-/// Ratio between the age of a mark and the time that it may stand for.
+/// A sample is dropped only if the resulting gap between samples is at most their age divided by
+/// this number.
 const AGE_TO_GAP_RATIO: u64 = 16;
 
 /// The ages of a store's revisions at one moment.

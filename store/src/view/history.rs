@@ -1,13 +1,14 @@
-//! History window: the newest events, in order, for watches.
+//! The history window: the newest events in order, from which watches read.
 //!
-//! A ring buffer holds every recent event once; a watch is only a position in
-//! it. So a slow watch costs nothing, and gets an error (`Compacted`) when its
-//! position has left the window instead of losing events silently.
+//! A store has many watches, and some of them are slow. A queue for each watch could use unlimited
+//! memory. So one ring buffer contains each recent event once, and a watch is only a position in
+//! that buffer. A slow watch therefore costs nothing. If its position has left the window, the
+//! watch gets the error `Compacted` instead of silently losing events.
 //!
-//! Expired events are dropped when new ones arrive, so an idle store drops
-//! nothing and needs no timer. A limit in bytes takes precedence over the age:
-//! a burst shortens the window instead of filling the memory. Only replaced
-//! values are counted, because only they are in memory because of the window.
+//! The window is limited by age and by size. Old events are dropped only when new events arrive, so
+//! an idle store drops nothing and needs no timer. The size limit takes precedence: a burst of
+//! writes shortens the window instead of filling the memory. Of an event's two values, only the
+//! replaced value counts towards the size, because only the window keeps it in memory.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -16,18 +17,20 @@ use std::time::Duration;
 use super::tails::Tails;
 use crate::types::{Event, KeyRange, Revision, StoreError};
 
-/// Memory of an event and its entry without the values, counted towards the
-/// limit.
+/// The approximate memory that an event and its entry need without their values. It counts towards
+/// the history's size limit.
 const EVENT_OVERHEAD_BYTES: usize = 320;
 
-/// Events kept regardless of their age, so that watches of a quiet cluster can
-/// always resume.
+/// The number of events that are kept regardless of their age, so that watches in a quiet cluster
+/// can always resume.
 const MIN_EVENTS_KEPT: usize = 1000;
 
-/// Ratio of the bytes of the window to those of the tails.
+/// The size limit of the history window, divided by this number, is the size limit for the older
+/// events in `Tails`.
 const WINDOW_TO_TAILS_RATIO: usize = 32;
 
-/// The events after `floor` up to `newest`, complete and in order.
+/// The history window. It contains all events after the revision `floor` up to the revision
+/// `newest`, in order.
 #[derive(Debug)]
 pub(crate) struct History {
     /// The events in the window, oldest first.
@@ -51,11 +54,11 @@ struct TimedEvent {
     event: Arc<Event>,
 }
 
-/// Next events for a watch.
+/// The result of one read from the history: the next events for a watch.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct EventPage {
     pub(crate) events: Vec<Arc<Event>>,
-    /// Revision up to which all events were examined.
+    /// The revision up to which all events were examined. The watch continues after it.
     pub(crate) examined_through: Revision,
 }
 
@@ -73,7 +76,8 @@ impl History {
         }
     }
 
-    /// Adds the events of one transaction at time `now`.
+    /// Adds the events of one transaction at the time `now`, and drops the events that exceed the
+    /// window's limits.
     pub(crate) fn push(&mut self, events: Vec<Arc<Event>>, now: Duration) {
         for event in events {
             debug_assert!(event.revision >= self.newest, "events arrive in order");
@@ -84,6 +88,7 @@ impl History {
         self.enforce_limits(now);
     }
 
+    /// Drops the oldest revisions until the window is within its limits on age and size.
     fn enforce_limits(&mut self, now: Duration) {
         while let Some(oldest) = self.ring.front() {
             let revision = oldest.event.revision;
@@ -103,12 +108,13 @@ impl History {
         }
     }
 
-    /// Drops all events up to and including `revision`.
+    /// Drops all events up to and including `revision`, and also clears the tails.
     pub(crate) fn drop_through(&mut self, revision: Revision) {
         self.move_to_tails_through(revision);
         self.tails = Tails::new(self.floor);
     }
 
+    /// Moves all events up to and including `revision` from the window to the tails.
     fn move_to_tails_through(&mut self, revision: Revision) {
         let max_tail_bytes = self.max_bytes / WINDOW_TO_TAILS_RATIO;
         while let Some(oldest) = self.ring.pop_front_if(|oldest| oldest.event.revision <= revision)
@@ -120,13 +126,13 @@ impl History {
         self.newest = self.newest.max(revision);
     }
 
-    /// Advances to a revision without events.
+    /// Records that the store has reached `revision` without any new events.
     pub(crate) fn advance_without_events(&mut self, revision: Revision) {
         self.newest = self.newest.max(revision);
     }
 
-    /// Deliberate bug for the simulation: drops the oldest event without moving
-    /// the floor.
+    /// Drops the oldest event without raising the floor. This is a deliberate bug, which the
+    /// simulation must detect.
     #[cfg(test)]
     pub(crate) fn lose_oldest(&mut self) {
         if let Some(oldest) = self.ring.pop_front() {
@@ -134,17 +140,18 @@ impl History {
         }
     }
 
-    /// The revision up to which the window is complete.
+    /// Returns the revision up to which the window is complete.
     pub(crate) fn newest_revision(&self) -> Revision {
         self.newest
     }
 
-    /// Oldest revision from which a watch can resume.
+    /// Returns the oldest revision from which a watch can resume.
     pub(crate) fn floor(&self) -> Revision {
         self.floor
     }
 
-    /// Floor of the window if it were limited to `max_bytes` bytes.
+    /// Returns the oldest revision from which a watch could resume if the window were limited to
+    /// `max_bytes`.
     pub(crate) fn floor_for_size_limit(&self, max_bytes: usize) -> Revision {
         let mut bytes = 0;
         for TimedEvent { event, .. } in self.ring.iter().rev() {
@@ -157,7 +164,7 @@ impl History {
         self.floor
     }
 
-    /// Bytes that the window keeps in memory.
+    /// Returns the number of bytes that the window keeps in memory.
     pub(crate) fn bytes(&self) -> usize {
         self.bytes
     }
@@ -167,7 +174,8 @@ impl History {
         self.ring.len()
     }
 
-    /// Whether the window has all events after `revision`.
+    /// Checks that the window contains all events after `revision`. Fails if the revision is too
+    /// old, or if the store has not reached it yet.
     pub(crate) fn check_in_window(&self, revision: Revision) -> Result<(), StoreError> {
         if revision < self.floor {
             return Err(StoreError::Compacted { wanted: revision, oldest: self.floor });
@@ -178,8 +186,8 @@ impl History {
         Ok(())
     }
 
-    /// Returns the next events of `ranges` after `after`. Examines about `max_examined`
-    /// events, always whole revisions.
+    /// Returns the next events after the revision `after` whose keys are in `ranges`. Stops after
+    /// examining about `max_examined` events, but never in the middle of a revision.
     pub(crate) fn read_page(
         &self,
         ranges: &[KeyRange],
@@ -212,8 +220,8 @@ impl History {
         Ok(page)
     }
 
-    /// Returns the events from `newest` back to `oldest` (exclusive), newest
-    /// first: about `max_events` events, always whole revisions.
+    /// Returns the events after `oldest` up to and including `newest`, in reverse order. Stops
+    /// after about `max_events` events, but never in the middle of a revision.
     pub(crate) fn events_newest_first(
         &self,
         newest: Revision,
@@ -238,14 +246,15 @@ impl History {
         Ok(events)
     }
 
-    /// Events after `revision`, oldest first. The caller has checked the
-    /// revision.
+    /// Returns the events after `revision`, oldest first. The caller must have checked that the
+    /// revision is in the window.
     pub(crate) fn events_after(&self, revision: Revision) -> impl Iterator<Item = &Arc<Event>> {
         let start = self.ring.partition_point(|timed| timed.event.revision <= revision);
         self.ring.range(start..).map(|timed| &timed.event)
     }
 }
 
+/// Returns the memory that is needed to keep `event` in the history.
 pub(super) fn event_bytes(event: &Event) -> usize {
     let replaced_value_bytes = match &event.previous {
         Some(previous) => previous.value.len(),
@@ -285,7 +294,7 @@ mod tests {
     fn pages_are_whole_revisions_in_order() {
         let mut history = History::new(Revision(10), SECOND, 1 << 20);
         for revision in 11..=20 {
-            // Three events each, one of another range.
+            // Each revision has three events. One of them is outside the watched range.
             let events = vec![
                 event(revision, "a/1", 0),
                 event(revision, "b/1", 0),
@@ -418,7 +427,7 @@ mod tests {
         for (prefix, after, expected) in cases {
             assert_eq!(resume(&history, prefix, after), expected, "{prefix} after {after}");
         }
-        // A snapshot skips events.
+        // Installing a snapshot skips events, so the tails can no longer be used.
         history.drop_through(Revision(4000));
         assert_eq!(resume(&history, "/g/unused/", 3000), None);
     }

@@ -1,12 +1,18 @@
-//! Published state: snapshots for readers, history for watches.
+//! The state that the store publishes: snapshots for readers, and a history for watches.
 //!
-//! Only the driver writes. It replaces the snapshot and extends the history
-//! window under one short lock, so that a reader that combines both (list, then
-//! watch) sees no gap and no duplicate. The lock is never held across an
-//! `await` or while iterating over entries.
+//! A Kubernetes client first lists objects, and then watches for the changes after the list's
+//! revision. It must neither miss a change nor see a change twice. Therefore the driver, which is
+//! the only writer, replaces the snapshot and extends the history under one short lock. The lock is
+//! never held across an `await`, or while a reader iterates over entries.
 //!
-//! `history` and `tails` keep the newest events, `watch` follows them, and `waiters` wakes the
-//! watches that a write concerns, by its key or a `tag`. `ages` records when each revision was seen.
+//! | Module | Task |
+//! |---|---|
+//! | `history` | keeps the newest events |
+//! | `tails` | keeps a few older events of each collection |
+//! | `watch` | reads the events in order |
+//! | `waiters` | wakes only the watches that a write affects |
+//! | `tag` | lets a watch select objects by a JSON field |
+//! | `ages` | records how long each revision has been known |
 
 pub(crate) mod history;
 pub(crate) mod tag;
@@ -39,10 +45,11 @@ const MAX_PINS: usize = 64;
 /// The time after which a pinned snapshot is dropped.
 const MAX_PIN_AGE: Duration = Duration::from_secs(600);
 
-/// Events copied at once under the lock when an old snapshot is rebuilt.
+/// An old snapshot is rebuilt by undoing events. This is the number of events that are copied from
+/// the history each time the lock is taken.
 const EVENTS_PER_UNDO_STEP: usize = 1024;
 
-/// All live entries at one revision. Immutable; cloning costs nothing.
+/// All entries of the store at one revision. A snapshot is immutable, and cloning it is cheap.
 #[derive(Clone, Debug)]
 pub struct Snapshot {
     entries: Entries,
@@ -64,12 +71,12 @@ impl Snapshot {
         self.entries.get(key).cloned()
     }
 
-    /// The live entries of `range` in key order.
+    /// Returns the entries whose keys are in `range`, in key order.
     pub fn range(&self, range: &KeyRange) -> impl Iterator<Item = &Arc<Entry>> + use<'_> {
         state_machine::entries_in_range(&self.entries, range)
     }
 
-    /// Number of live entries.
+    /// Returns the number of entries.
     pub fn len(&self) -> usize {
         self.entries.len()
     }
@@ -84,20 +91,23 @@ impl Snapshot {
     }
 }
 
-/// Position up to which the log has been applied, and the members there.
+/// The position of the last applied log entry, and the group's members at that position.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Applied {
     pub(crate) position: Position,
     pub(crate) members: Arc<Members>,
 }
 
-/// The newest state.
+/// The newest applied state, in the form that readers and watches use.
 #[derive(Debug)]
 pub(crate) struct View {
     pub(crate) snapshot: Snapshot,
+    /// The checksum of all entries in the snapshot.
     pub(crate) digest: u128,
+    /// The total size of all keys and values in the snapshot.
     pub(crate) bytes: u64,
     pub(crate) applied: Applied,
+    /// The newest events, up to the snapshot's revision.
     pub(crate) history: History,
 }
 
@@ -129,26 +139,30 @@ pub(crate) struct Shared {
     pub(crate) view: RwLock<View>,
     /// The pinned snapshots, oldest first.
     pins: Mutex<VecDeque<PinnedSnapshot>>,
-    /// Locked before `view`.
+    /// The watches that wait for new events. Code that needs both locks must take this lock before
+    /// `view`.
     pub(crate) waiters: Mutex<Waiters>,
     /// The newest published revision.
     pub(crate) newest_tx: Sender<Revision>,
+    /// The current Raft term and leader.
     pub(crate) leadership_tx: Sender<Leadership>,
-    /// Number of changes of the group.
+    /// The number of times that the group's members have changed.
     pub(crate) members_tx: Sender<u64>,
-    /// Followers of this leader.
+    /// The progress of each follower. The list is empty unless this member is the leader.
     pub(crate) followers: Mutex<Vec<Follower>>,
+    /// The time for which this member has known each revision.
     pub(crate) ages: Mutex<Ages>,
-    /// Set once the store has stopped: the reason.
+    /// The reason why the store has stopped, or `None` while it runs.
     pub(crate) stop_reason_tx: Sender<Option<StoreError>>,
     pub(crate) counters: Counters,
 }
 
-// The released `Watch` is unwind safe, which `parking_lot` does not pass on.
+// The public type `Watch` contains `Shared`, and must remain unwind safe for compatibility. The
+// locks of `parking_lot` do not implement this trait, so it is implemented by hand.
 impl std::panic::RefUnwindSafe for Shared {}
 
-/// Drops expired snapshots until none is pinned. Each keeps entries in memory
-/// that were deleted since.
+/// Drops each pinned snapshot when it expires, and returns when no snapshot is pinned. This frees
+/// memory, because an old snapshot keeps entries that have since been deleted.
 pub(crate) async fn drop_pins_as_they_expire(shared: Weak<Shared>) {
     // The reference is weak, so this task does not keep the store alive while it sleeps.
     while let Some(next_expiry) = shared.upgrade().and_then(|shared| shared.drop_expired_pins()) {
@@ -173,7 +187,8 @@ impl Shared {
         }
     }
 
-    /// Wakes those who wait for the view, which has reached `revision`.
+    /// Announces that the view has reached `revision`, and wakes the watches that the new events
+    /// affect.
     pub(crate) fn announce_revision(&self, revision: Revision) {
         self.newest_tx.send_if_modified(|newest| {
             let has_changed = *newest != revision;
@@ -183,9 +198,9 @@ impl Shared {
         self.waiters.lock().wake_affected_watches(&self.view.read().history);
     }
 
-    /// Returns the newest state if this member is the only voter and leads:
-    /// then every acknowledged write is published here. `None` if a read needs
-    /// the other members.
+    /// Returns the newest state if this member is the leader and the only voter, because such a
+    /// member has published every acknowledged write. Returns `None` if a read must ask the other
+    /// members.
     pub(crate) fn sole_leader_snapshot(&self) -> Result<Option<Snapshot>, StoreError> {
         if let Some(error) = self.stop_reason_tx.borrow().clone() {
             return Err(error);
@@ -202,7 +217,8 @@ impl Shared {
         Ok(Some(view.snapshot.clone()))
     }
 
-    /// Sets the reason why requests fail from now on, unless it is set already.
+    /// Records why the store has stopped. All later requests fail with this error. Only the first
+    /// reason is kept.
     pub(crate) fn set_stop_reason(&self, reason: StoreError) {
         self.stop_reason_tx.send_if_modified(|stop_reason| {
             if stop_reason.is_some() {
@@ -213,12 +229,12 @@ impl Shared {
         });
     }
 
-    /// Reason why requests fail from now on.
+    /// Returns the error with which requests fail after the store has stopped.
     pub(crate) fn stop_reason(&self) -> StoreError {
         self.stop_reason_tx.borrow().clone().unwrap_or(StoreError::Closed)
     }
 
-    /// Drops the history up to `revision`.
+    /// Drops the events up to and including `revision` from the history.
     pub(crate) fn compact_history(&self, revision: Revision) -> Result<(), StoreError> {
         let mut view = self.view.write();
         view.history.check_in_window(revision)?;
@@ -226,8 +242,8 @@ impl Shared {
         Ok(())
     }
 
-    /// Keeps `snapshot` for a while. Returns whether it is the only one: then
-    /// the caller must start [`unpin_in_time`].
+    /// Keeps `snapshot` available for a limited time. Returns `true` if no snapshot was pinned
+    /// before. The caller must then spawn [`drop_pins_as_they_expire`].
     pub(crate) fn pin_snapshot(&self, snapshot: &Snapshot) -> bool {
         let now = Instant::now();
         let mut pins = self.pins.lock();
@@ -244,7 +260,8 @@ impl Shared {
         is_first_pin
     }
 
-    /// Drops expired snapshots. Returns the time at which the next one expires.
+    /// Drops the pinned snapshots that have expired. Returns the time at which the next snapshot
+    /// expires, or `None` if no snapshot is left.
     fn drop_expired_pins(&self) -> Option<Instant> {
         let now = Instant::now();
         let mut pins = self.pins.lock();
@@ -254,8 +271,8 @@ impl Shared {
         Some(skiff_clock::after(oldest_pin.pinned_at, MAX_PIN_AGE))
     }
 
-    /// Returns the state at `revision`: the newest, a pinned one, or one
-    /// rebuilt by undoing later events.
+    /// Returns the state at `revision`. Uses the newest snapshot or a pinned snapshot if possible.
+    /// Otherwise rebuilds the state by undoing the later events.
     pub(crate) fn snapshot_at(&self, revision: Revision) -> Result<Snapshot, StoreError> {
         let newest = self.view.read().snapshot.clone();
         if revision == newest.revision {

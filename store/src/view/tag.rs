@@ -1,19 +1,25 @@
-//! Tags: a way to watch a few of a collection's objects without parsing the others.
+//! Tags, with which a watch selects some objects of a collection without parsing the others.
+//!
+//! Some watches need only a few objects, such as the pods of one node. Parsing every changed object
+//! for every such watch would be slow. A *tag* is a piece of JSON text, such as
+//! `"nodeName":"node-1"`, that a fast byte search can find in a stored value.
 
 use memchr::memmem;
 
 use crate::types::Event;
 
-/// A member `"name":"value"` of compact JSON, at any depth.
+/// A JSON field with a string value, written as `"name":"value"`. A tag matches compact JSON that
+/// contains this field at any depth.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Tag {
-    /// The text up to the value: `"name":"`.
+    /// The text before the field's value, which is `"name":"`.
     pub(super) prefix: String,
     pub(super) value: Vec<u8>,
 }
 
 impl Tag {
-    /// `None` unless both are printable ASCII that JSON writes without an escape.
+    /// Creates a tag. Returns `None` unless the name and the value are printable ASCII that JSON
+    /// writes without escapes.
     pub fn new(name: &str, value: &str) -> Option<Self> {
         let needs_no_escape = |byte: u8| byte.is_ascii_graphic() && byte != b'"' && byte != b'\\';
         if !name.bytes().all(needs_no_escape) || !value.bytes().all(needs_no_escape) {
@@ -22,18 +28,19 @@ impl Tag {
         Some(Self { prefix: format!("\"{name}\":\""), value: value.into() })
     }
 
-    /// Whether the JSON has this member.
+    /// Returns whether `json` contains a field with this tag's name and value.
     pub fn is_in(&self, json: &[u8]) -> bool {
         field_values(&self.prefix, json).any(|value| value == self.value)
     }
 
-    /// Whether the old or the new value of a change has this member.
+    /// Returns whether the event's old or new value contains this tag.
     pub(super) fn matches_event(&self, event: &Event) -> bool {
         field_values_in_event(&self.prefix, event).any(|value| value == self.value)
     }
 }
 
-/// The values of the members that begin with `prefix`, before and after a change.
+/// Returns the values of all JSON fields that begin with `prefix`, from the event's new and old
+/// value.
 pub(super) fn field_values_in_event<'a>(
     prefix: &'a str,
     event: &'a Event,
@@ -42,6 +49,7 @@ pub(super) fn field_values_in_event<'a>(
     new_and_old_entry.flat_map(|entry| field_values(prefix, &entry.value))
 }
 
+/// Returns the text between each occurrence of `prefix` in `json` and the next quotation mark.
 fn field_values<'a>(prefix: &'a str, json: &'a [u8]) -> impl Iterator<Item = &'a [u8]> {
     memmem::find_iter(json, prefix).filter_map(move |prefix_start| {
         let after_prefix = &json[prefix_start + prefix.len()..];

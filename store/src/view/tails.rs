@@ -1,8 +1,10 @@
-//! Keeps each collection's newest events after they have left the history window.
+//! Keeps the newest events of each collection after they have left the history window.
 //!
-//! Clients without bookmarks resume a watch at their last event. With only the shared window,
-//! the renewals of Leases would expire the watch of a quiet kind within an hour.
-//! A collection is the keys below `/GROUP/RESOURCE/`.
+//! A *collection* consists of all keys below one `/GROUP/RESOURCE/`. All collections share the
+//! history window, so busy collections push the events of quiet collections out of it. A client
+//! that does not use bookmarks resumes its watch at the last event that it has received. For a
+//! quiet collection, the renewals of Leases alone would make that revision too old within an hour.
+//! So each collection has a *tail* of older events, from which such a watch can resume.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -10,18 +12,21 @@ use std::sync::Arc;
 use super::history::event_bytes;
 use crate::types::{Event, KeyRange, Revision};
 
-/// Events for each collection: the smallest size of Kubernetes' watch cache.
+/// The number of events that are kept for each collection. It equals the minimum size of
+/// Kubernetes' watch cache.
 const MAX_EVENTS_PER_TAIL: usize = 100;
 
+/// The events that have most recently left the history window, for each collection.
 #[derive(Debug)]
 pub(super) struct Tails {
     collections: BTreeMap<String, CollectionTail>,
-    /// Nothing is known of the events up to this revision.
+    /// The revision at which the tails begin. The events up to and including it are unknown.
     floor: Revision,
+    /// The memory that the events of all tails use.
     bytes: usize,
 }
 
-/// All events of a collection between `floor` and the window.
+/// All events of one collection after the revision `floor` that have left the history window.
 #[derive(Debug)]
 struct CollectionTail {
     events: VecDeque<Arc<Event>>,
@@ -34,7 +39,8 @@ impl Tails {
         Self { collections: BTreeMap::new(), floor, bytes: 0 }
     }
 
-    /// Takes an event that leaves the window. The largest tail shrinks to fit `max_bytes`.
+    /// Adds an event that has left the history window. If the tails then exceed `max_bytes`
+    /// together, the largest tails lose their oldest events.
     pub(super) fn push(&mut self, event: Arc<Event>, max_bytes: usize) {
         // Find or create the tail of the event's collection. The lookup comes first, so that the
         // name is copied only for a new tail.
@@ -64,7 +70,8 @@ impl Tails {
         }
     }
 
-    /// The events of `range` between `revision` and the window. `None` if some may be missing.
+    /// Returns the events in `range` after `revision` that have left the history window. Returns
+    /// `None` if some of those events may be missing.
     pub(super) fn events_after(
         &self,
         range: &KeyRange,
@@ -97,7 +104,7 @@ impl Tails {
 }
 
 impl CollectionTail {
-    /// Drops the oldest event, and returns its size.
+    /// Drops the oldest event of this tail, and returns the number of bytes that this frees.
     fn drop_oldest_event(&mut self) -> usize {
         let Some(event) = self.events.pop_front() else { return 0 };
         self.floor = event.revision;
@@ -107,6 +114,7 @@ impl CollectionTail {
     }
 }
 
+/// Returns the part `/GROUP/RESOURCE/` of a key, or `None` if the key has fewer than three slashes.
 fn collection_prefix(key: &str) -> Option<&str> {
     let (third_slash, _) = key.match_indices('/').nth(2)?;
     key.get(..=third_slash)

@@ -1,9 +1,15 @@
-//! Wakes only the watches that a write concerns, at a cost that the others do not raise.
+//! Wakes only the watches that a write affects.
 //!
-//! A watch sleeps at a place: its one key, or the narrowest directory that holds its range. A
-//! write looks up its key and the few directories above it. Watches of one place and tag share a
-//! channel. Until it tells of an event, they have missed nothing up to the newest revision, so
-//! they stay within the history window while they sleep.
+//! A cluster has many watches, and most writes are relevant to only a few of them. If each write
+//! woke every watch, writes would become slower as the cluster grows.
+//!
+//! So a waiting watch registers under a *path*. The path is the watch's only key, or else the
+//! narrowest directory that contains the watch's range, such as `/pods/default/`. A write looks up
+//! only its own key and the few directories above it. Watches with the same path and the same tag
+//! share one channel.
+//!
+//! As long as its channel is silent, a watch has missed no event up to the newest revision. So a
+//! waiting watch never falls out of the history window.
 
 use std::collections::HashMap;
 use std::iter::once;
@@ -14,25 +20,30 @@ use super::history::History;
 use super::tag::{self, Tag};
 use crate::types::{Event, Key, KeyRange, Revision};
 
-/// Tells the revision before the first event that concerns a sleeping watch.
+/// The channel on which a watch waits. Its value is `None` until an event affects the watch. Then
+/// it is a revision up to which the watch has missed no event.
 pub(super) type WakeReceiver = watch::Receiver<Option<Revision>>;
 type WakeSender = watch::Sender<Option<Revision>>;
 
-/// Channels that may be added before the first search for those of ended watches.
+/// The minimum number of channels that are created between two clean-ups. A clean-up removes the
+/// channels whose watches were dropped.
 const MIN_CHANNELS_BETWEEN_CLEANUPS: usize = 256;
 
-/// The watches that have seen all events up to `revision`, and wait for more.
+/// The watches that have seen all events up to `revision`, and wait for new events.
 pub(crate) struct Waiters {
     revision: Revision,
+    /// The channels of the waiting watches, by the key or directory that they watch.
     channels_by_path: HashMap<Key, PathChannels>,
-    /// Channels that may be added before the next search.
+    /// The number of channels that may still be created before the unused channels are removed.
     channels_until_cleanup: usize,
 }
 
+/// The channels of the watches that wait for changes of one key or directory.
 #[derive(Default)]
 struct PathChannels {
+    /// The channel for the watches that have no tag.
     untagged: Option<WakeSender>,
-    /// By the two parts of the tag.
+    /// The channels for the watches that have a tag, by the tag's prefix and then by its value.
     tagged: HashMap<String, HashMap<Vec<u8>, WakeSender>>,
 }
 
@@ -45,12 +56,13 @@ impl Waiters {
         }
     }
 
-    /// The revision that a watch has reached while nothing wakes it.
+    /// Returns the revision that all waiting watches have reached, unless they were woken.
     pub(super) fn revision(&self) -> Revision {
         self.revision
     }
 
-    /// Adds a watch that has reached [`Self::revision`].
+    /// Registers a watch that has reached [`Self::revision`], and returns the channel that wakes
+    /// it.
     pub(super) fn register_watch(&mut self, path: &Key, tag: Option<&Tag>) -> WakeReceiver {
         if self.channels_until_cleanup == 0 {
             self.remove_unused_channels();
@@ -72,6 +84,7 @@ impl Waiters {
         wake_tx.subscribe()
     }
 
+    /// Removes the channels on which no watch waits any more, and schedules the next clean-up.
     fn remove_unused_channels(&mut self) {
         self.channels_by_path.retain(|_, channels| {
             channels.untagged.take_if(|wake_tx| wake_tx.is_closed());
@@ -86,7 +99,8 @@ impl Waiters {
         self.channels_until_cleanup = MIN_CHANNELS_BETWEEN_CLEANUPS + remaining;
     }
 
-    /// Wakes the watches of the new events in `history`, and moves the others past them.
+    /// Wakes the watches that the new events in `history` affect. All other waiting watches advance
+    /// to the newest revision without being woken.
     pub(crate) fn wake_affected_watches(&mut self, history: &History) {
         let previous_revision = self.revision;
         self.revision = history.newest_revision();
@@ -132,7 +146,8 @@ impl PathChannels {
     }
 }
 
-/// The place at which a watch of `range` sleeps.
+/// Returns the path under which a watch of `range` waits. This is the range's only key, or else the
+/// narrowest directory that contains the whole range.
 pub(super) fn watch_path_for_range(range: &KeyRange) -> Key {
     if *range == KeyRange::one(&range.start) {
         return range.start.clone();
@@ -149,7 +164,8 @@ pub(super) fn watch_path_for_range(range: &KeyRange) -> Key {
     Key::from(narrowest)
 }
 
-/// The root, each directory above a key, and the key.
+/// Returns the root, each directory above `key`, and `key` itself. For `/a/b`, these are the empty
+/// path, `/`, `/a/` and `/a/b`.
 fn paths_containing(key: &str) -> impl Iterator<Item = &str> {
     let directories = memchr::memchr_iter(b'/', key.as_bytes()).map(|slash| &key[..=slash]);
     once("").chain(directories).chain(once(key))
@@ -163,7 +179,8 @@ mod tests {
     use super::*;
     use crate::types::Entry;
 
-    /// Commits one change of `key` from the first value to the second.
+    /// Commits one change of `key`, and wakes the affected watches. `values` contains the old and
+    /// the new value.
     fn commit_change(
         waiters: &mut Waiters,
         history: &mut History,

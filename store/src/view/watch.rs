@@ -1,4 +1,9 @@
-//! Watches: positions in the history window that move forward.
+//! Watches, which deliver every change of some keys once and in order.
+//!
+//! A controller must learn about each change without reading all objects again and again. A watch
+//! is a position in the history window (see `history`). It reads the events after that position,
+//! and moves forward. When it has read all events, it waits until a write affects one of its keys
+//! (see `waiters`).
 
 use std::sync::Arc;
 
@@ -10,22 +15,25 @@ use super::tag::Tag;
 use super::waiters::{WakeReceiver, watch_path_for_range};
 use crate::types::{Event, Key, KeyRange, Revision, StoreError};
 
-/// Events examined at once. Limits the time under the lock and the size of a
-/// batch. A revision is never split, so a batch may be a little larger.
+/// The number of events that a watch examines in one read of the history. It limits the time under
+/// the lock and the size of a batch. A batch may be a little larger, because a revision is never
+/// split.
 const EVENTS_PER_PAGE: usize = 512;
 
 /// Reports every change of some ranges of keys after a revision, once and in order.
 ///
-/// A watch holds no events and no queue, so one that is not polled takes only a
-/// few bytes. If its position leaves the history window, it fails with
-/// [`StoreError::Compacted`].
+/// A watch has no queue of events, so it needs only a few bytes even if nobody polls it. If its
+/// position leaves the history window, the watch fails with [`StoreError::Compacted`].
 pub struct Watch {
     shared: Arc<Shared>,
     ranges: Vec<KeyRange>,
+    /// If a tag is set, the watch reports only the changes whose old or new value contains it.
     tag: Option<Tag>,
+    /// The watch's position: the revision up to which it has examined all events.
     seen: Revision,
-    /// The places at which it sleeps, and from its first sleep a channel for each; see `waiters`.
+    /// For each range, the key or directory under which the watch waits (see `waiters`).
     paths: Vec<Key>,
+    /// For each path, the channel that wakes the watch. Empty until the watch first waits.
     wake_rxs: Vec<WakeReceiver>,
     newest_rx: watch::Receiver<Revision>,
     stop_reason_rx: watch::Receiver<Option<StoreError>>,
@@ -64,17 +72,18 @@ impl Watch {
         })
     }
 
-    /// Leaves out the changes that have the tag neither before nor after. They do not even
-    /// wake the watch.
+    /// Restricts the watch to the changes whose old or new value contains `tag`. Other changes do
+    /// not even wake the watch.
     #[must_use]
     pub fn tagged(self, tag: Tag) -> Self {
         Self { tag: Some(tag), ..self }
     }
 
-    /// Waits for the next events: at least one, whole revisions, in order.
+    /// Waits for the next events, and returns them in order. The result has at least one event, and
+    /// never contains only a part of a revision.
     ///
-    /// Cancel-safe: dropping the future loses nothing, the next call starts
-    /// where the last finished one ended.
+    /// This method is cancel-safe. If the future is dropped, no event is lost, and the next call
+    /// continues after the last call that finished.
     pub async fn next(&mut self) -> Result<Vec<Arc<Event>>, StoreError> {
         loop {
             // Return the events that are already in the history.
@@ -98,7 +107,8 @@ impl Watch {
         }
     }
 
-    /// Joins the waiters wherever the watch is not among them, unless it has to read newer events.
+    /// Registers the watch to be woken by the next write that affects it. Returns `false` without
+    /// registering if there are newer events that the watch must read first.
     fn register_if_up_to_date(&mut self) -> bool {
         let mut waiters = self.shared.waiters.lock();
         if self.seen < waiters.revision() {
@@ -118,13 +128,14 @@ impl Watch {
         true
     }
 
-    /// Waits until [`Watch::revision`] moves on, and returns the events passed. There may be
-    /// none, even for the whole store: on etcd, other keys take revisions too. Cancel-safe.
+    /// Waits until [`Watch::revision`] increases, and returns the watch's events up to the new
+    /// revision. The result may be empty even if the watch covers the whole store, because in etcd
+    /// the keys of other applications also use revisions. This method is cancel-safe.
     pub async fn advance(&mut self) -> Result<Vec<Arc<Event>>, StoreError> {
         let start_revision = self.revision();
         loop {
-            // Marked as seen before the read, so that `changed` below reports
-            // any change after it.
+            // Mark the newest revision as seen before reading the history, so that `changed` below
+            // reports every write that follows the read.
             self.newest_rx.borrow_and_update();
             let events = self.try_next()?;
             if self.seen > start_revision {
@@ -138,7 +149,7 @@ impl Watch {
         }
     }
 
-    /// The next events if there are any yet, without waiting.
+    /// Returns the next events without waiting. The result is empty if there are no new events.
     pub fn try_next(&mut self) -> Result<Vec<Arc<Event>>, StoreError> {
         // Skip the revisions that did not affect this watch while it was waiting.
         self.seen = self.revision();
@@ -162,8 +173,8 @@ impl Watch {
         }
     }
 
-    /// Revision up to which all events were returned or do not concern the watch.
-    /// Bookmarks report it.
+    /// Returns the revision up to which the watch has delivered all its events. The API server
+    /// sends this revision to clients in bookmark events.
     pub fn revision(&self) -> Revision {
         if self.wake_rxs.is_empty() {
             return self.seen;
@@ -180,7 +191,7 @@ impl Watch {
     }
 }
 
-/// Waits until one of a watch's places has an event.
+/// Waits until one of a watch's channels reports an event. Never returns if there are no channels.
 async fn wait_until_woken(wake_rxs: &mut [WakeReceiver]) {
     match wake_rxs {
         [] => std::future::pending().await,

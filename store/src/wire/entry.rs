@@ -1,5 +1,5 @@
-//! Encoding of stored values: drafts in etcd, live entries, and events of the
-//! history window.
+//! Encodes and decodes stored values: the values in etcd, the live entries, and the events in the
+//! watch history.
 
 use std::sync::Arc;
 
@@ -9,7 +9,8 @@ use super::frame::{
 use crate::encryption::{Cipher, ENCRYPTION_OVERHEAD_BYTES, EncryptionError};
 use crate::types::{Draft, Entry, Event, Revision};
 
-/// Frames one draft for etcd, which stores the entry's revisions itself.
+/// Encodes a value for etcd. The result contains no revisions, because etcd stores the revisions of
+/// each key itself.
 pub(crate) fn encode_draft(
     key: &str,
     draft: &Draft,
@@ -37,14 +38,14 @@ pub(crate) fn decode_draft(key: &str, bytes: &[u8], cipher: &Cipher) -> Result<D
     Ok(Draft { bytes, revision_at, encrypted })
 }
 
-/// Frames one live entry.
+/// Encodes one entry of the store as a frame with a checksum.
 pub(crate) fn encode_entry(entry: &Entry, cipher: &Cipher) -> Result<Vec<u8>, EncryptionError> {
     let mut result = Ok(());
     let frame = frame(Kind::Entry, |out| result = put_entry(out, entry, cipher));
     result.map(|()| frame)
 }
 
-/// Length of the result of [`encode_entry`], without encoding.
+/// Returns the length that [`encode_entry`] would produce, without encoding the entry.
 pub(crate) fn entry_frame_len(entry: &Entry) -> usize {
     // The version and the kind, then the key's length, two revisions, the flag `encrypted` and
     // the value's length, and finally the checksum.
@@ -53,7 +54,7 @@ pub(crate) fn entry_frame_len(entry: &Entry) -> usize {
     FIXED_BYTES + entry.key.len() + entry.value.len() + overhead
 }
 
-/// Reads one live entry.
+/// Decodes an entry that [`encode_entry`] has encoded.
 pub(crate) fn decode_entry(bytes: &[u8], cipher: &Cipher) -> Result<Entry, WireError> {
     let mut reader = open_frame(Kind::Entry, bytes)?;
     let entry = read_entry(&mut reader, cipher)?;
@@ -61,7 +62,8 @@ pub(crate) fn decode_entry(bytes: &[u8], cipher: &Cipher) -> Result<Entry, WireE
     Ok(entry)
 }
 
-/// Reads one live entry without a key; `None` if it is encrypted.
+/// Decodes an entry without using an encryption key. Returns `None` if the entry's value is
+/// encrypted.
 pub(crate) fn decode_plain_entry(bytes: &[u8]) -> Result<Option<Entry>, WireError> {
     let mut reader = open_frame(Kind::Entry, bytes)?;
     let key = reader.key()?;
@@ -73,7 +75,8 @@ pub(crate) fn decode_plain_entry(bytes: &[u8]) -> Result<Option<Entry>, WireErro
     Ok((!encrypted).then_some(Entry { key, value, created, modified, encrypted }))
 }
 
-/// Frames one event of the history window, the `index` of `count` at its revision.
+/// Encodes one event of the watch history. The event's revision has `count` events, and `index` is
+/// this event's position among them.
 pub(crate) fn encode_event(
     event: &Event,
     index: u32,
@@ -95,7 +98,8 @@ pub(crate) fn encode_event(
     result.map(|()| frame)
 }
 
-/// Reads one event: the event, its place and the number of places.
+/// Decodes one event. Returns the event, its index among the events of its revision, and the number
+/// of events in that revision.
 pub(crate) fn decode_event(bytes: &[u8], cipher: &Cipher) -> Result<(Event, u32, u32), WireError> {
     let mut reader = open_frame(Kind::Event, bytes)?;
     let revision = Revision(reader.u64()?);
@@ -144,8 +148,8 @@ mod tests {
     }
 
     proptest! {
-        // Invalid content with a valid checksum is an error: no panic, no
-        // allocation of the length that it claims.
+        // Invalid content with a valid checksum must cause an error. It must not cause a panic, or
+        // a large allocation for a wrong length.
         #[test]
         fn arbitrary_bytes_do_not_panic(body in prop::collection::vec(any::<u8>(), 0..200)) {
             let cipher = cipher();

@@ -1,14 +1,16 @@
-//! Frames around all records, and functions to write and read their fields.
+//! Defines the frame that wraps every record with a version, a kind and a checksum. Also has the
+//! functions that write and read a record's fields.
 
 use bytes::Bytes;
 
 use crate::encryption::{Cipher, EncryptionError};
 use crate::types::Key;
 
-/// Version of all frames. It increases with any change of a layout.
+/// The format version of all frames. It must be increased whenever the layout of any record
+/// changes.
 const VERSION: u8 = 1;
 
-/// Kind of a frame's content.
+/// The type of the record that a frame contains.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub(crate) enum Kind {
@@ -28,19 +30,19 @@ pub(crate) enum Kind {
     Draft = 34,
 }
 
-/// Bytes that cannot be decoded.
+/// The reason why a record cannot be decoded.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
 pub(crate) enum WireError {
-    /// The frame is shorter or longer than its content.
+    /// The frame is shorter or longer than its fields require.
     #[error("a record is cut short or too long")]
     Length,
     /// The checksum does not match.
     #[error("a record's checksum does not match")]
     Checksum,
-    /// Written by a newer program.
+    /// The frame has an unknown version, so a newer release of Skiff wrote it.
     #[error("a record has version {0}, this program reads {VERSION}")]
     Version(u8),
-    /// An impossible value in a frame with a valid checksum.
+    /// The frame's checksum is valid, but the frame contains an impossible value.
     #[error("a record is invalid ({0})")]
     Invalid(&'static str),
     /// A value cannot be decrypted.
@@ -48,7 +50,8 @@ pub(crate) enum WireError {
     Encryption(#[from] EncryptionError),
 }
 
-/// Wraps `body` into a frame.
+/// Builds a frame of the given kind, with a version and a checksum. The closure `body` appends the
+/// frame's content.
 pub(crate) fn frame(kind: Kind, body: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
     let mut out = vec![VERSION, kind as u8];
     body(&mut out);
@@ -57,7 +60,7 @@ pub(crate) fn frame(kind: Kind, body: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
     out
 }
 
-/// Checks a frame and returns a reader of its body.
+/// Checks a frame's checksum, version and kind, and returns a reader for the frame's body.
 pub(crate) fn open_frame(kind: Kind, bytes: &[u8]) -> Result<Reader<'_>, WireError> {
     let (content, checksum) = bytes.split_last_chunk::<4>().ok_or(WireError::Length)?;
     if crc32fast::hash(content) != u32::from_le_bytes(*checksum) {
@@ -86,14 +89,15 @@ pub(crate) fn put_u128(out: &mut Vec<u8>, value: u128) {
     out.extend_from_slice(&value.to_le_bytes());
 }
 
-/// Appends a length and the bytes.
+/// Appends `bytes`, prefixed with their length as a 32-bit number.
 pub(crate) fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
-    // All lengths are limited to far less than 4 GiB before.
+    // The cast is safe, because earlier checks limit all lengths to far less than 4 GiB.
     put_u32(out, bytes.len() as u32);
     out.extend_from_slice(bytes);
 }
 
-/// Appends a value and encrypts it if needed.
+/// Appends the value of the entry `key`, prefixed with its length. The value is encrypted first if
+/// `encrypted` is true.
 pub(super) fn put_value(
     out: &mut Vec<u8>,
     key: &str,
@@ -113,7 +117,8 @@ pub(super) fn put_value(
 pub(crate) struct Reader<'a>(&'a [u8]);
 
 impl<'a> Reader<'a> {
-    /// Reads a part of a frame's body.
+    /// Creates a reader for `bytes`, which must be a part of a frame's body that was already
+    /// checked.
     pub(super) fn new(bytes: &'a [u8]) -> Self {
         Self(bytes)
     }
@@ -159,20 +164,21 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Reads a number of elements. Each takes at least one byte, so a count
-    /// above the remaining bytes is invalid and must not be allocated.
+    /// Reads the number of elements in a list. Each element takes at least one byte, so a count
+    /// above the number of remaining bytes is rejected. The caller can then safely allocate memory
+    /// for the list.
     pub(crate) fn count(&mut self) -> Result<usize, WireError> {
         let count = self.u32()? as usize;
         if count > self.0.len() { Err(WireError::Length) } else { Ok(count) }
     }
 
-    /// Reads a length and the bytes.
+    /// Reads a byte string that is prefixed with its length.
     pub(crate) fn bytes(&mut self) -> Result<&'a [u8], WireError> {
         let len = self.u32()? as usize;
         self.take_bytes(len)
     }
 
-    /// Reads a length and the text.
+    /// Reads a UTF-8 string that is prefixed with its length.
     pub(crate) fn text(&mut self) -> Result<String, WireError> {
         std::str::from_utf8(self.bytes()?)
             .map(str::to_owned)
@@ -185,7 +191,7 @@ impl<'a> Reader<'a> {
             .map_err(|_| WireError::Invalid("a key that is not UTF-8"))
     }
 
-    /// Reads a value and decrypts it if needed.
+    /// Reads the value of the entry `key`, and decrypts the value if `encrypted` is true.
     pub(super) fn value(
         &mut self,
         key: &str,
@@ -193,8 +199,8 @@ impl<'a> Reader<'a> {
         cipher: &Cipher,
     ) -> Result<Bytes, WireError> {
         let bytes = self.bytes()?;
-        // Copied, not sliced: a small value must not keep a whole batch in
-        // memory.
+        // Copy the value instead of sharing the buffer, so that a small value does not keep a whole
+        // batch in memory.
         if encrypted { Ok(cipher.decrypt(key, bytes)?) } else { Ok(Bytes::copy_from_slice(bytes)) }
     }
 

@@ -1,18 +1,18 @@
-//! Binary encoding of transactions in log entries, of entries and events on
-//! disk, and of messages between members.
+//! Defines the store's binary format: for transactions in log entries, for entries and events on
+//! disk, and for messages between members.
 //!
-//! Everything on disk is a *frame*: a version byte, a kind byte, the body, and
-//! a CRC-32 over all of it. Numbers are little-endian. Texts and byte strings
-//! have a 32-bit length, which is checked against the remaining bytes before
-//! memory is allocated, so a damaged frame causes an error and never a large
-//! allocation. Values marked `encrypted` are encrypted inside the body.
+//! Every record on disk is a *frame*, which consists of a version byte, a kind byte, the body, and
+//! a CRC-32 of all these. Numbers are little-endian. Texts and byte strings are prefixed with a
+//! 32-bit length. That length is compared with the remaining bytes before memory is allocated, so a
+//! damaged frame causes an error and never a large allocation. Values marked `encrypted` are
+//! encrypted inside the body.
 //!
-//! A log entry holds one *batch*: all transactions that were waiting when it
-//! was created. The proposer's number in it identifies the requests to answer
-//! when the batch is applied.
+//! A log entry contains one *batch*, which consists of all transactions that were waiting when the
+//! entry was created. The batch also has a number from its proposer. When the batch is applied, the
+//! proposer uses that number to find the requests that wait for a response.
 //!
-//! `frame` has the common frame of all records; `txn` encodes batches, `entry`
-//! stored entries and events.
+//! The module `frame` defines the frame that all records share. The module `txn` encodes batches,
+//! and the module `entry` encodes stored entries and events.
 
 mod frame;
 

@@ -1,4 +1,4 @@
-//! Encoding of transactions, and of batches of them in log entries.
+//! Encodes and decodes transactions, and the batches of transactions that log entries contain.
 
 use super::frame::{
     Kind, Reader, WireError, frame, open_frame, put_bytes, put_u32, put_u64, put_value,
@@ -9,15 +9,16 @@ use crate::types::{Compare, Draft, Revision, Txn, Write};
 /// The transactions of one log entry.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Batch {
-    /// Run of the process that proposed it, a random number of each start.
+    /// Identifies the process that proposed the batch. Each process chooses a random number when it
+    /// starts.
     pub(crate) origin: u64,
-    /// The proposer's number of the batch.
+    /// The sequence number that the proposing process gave to this batch.
     pub(crate) seq: u64,
     pub(crate) txns: Vec<Txn>,
 }
 
-/// Encodes one transaction and encrypts the values marked for it. This runs on the
-/// caller's task, so that encryption never queues up behind the log.
+/// Encodes one transaction, and encrypts the values that are marked `encrypted`. This runs on the
+/// caller's task, so that encryption never has to wait for writes to the log.
 pub(crate) fn encode_txn(txn: &Txn, cipher: &Cipher) -> Result<Vec<u8>, EncryptionError> {
     let mut out =
         Vec::with_capacity(64 + txn.writes.iter().map(estimated_write_bytes).sum::<usize>());
@@ -50,7 +51,8 @@ pub(crate) fn encode_txn(txn: &Txn, cipher: &Cipher) -> Result<Vec<u8>, Encrypti
                 out.push(1);
                 put_bytes(&mut out, key.as_bytes());
                 out.push(u8::from(draft.encrypted));
-                // `u32::MAX` stands for none: no value is that long.
+                // `u32::MAX` encodes `None`. It cannot be a real offset, because no value is that
+                // long.
                 put_u32(&mut out, draft.revision_at.unwrap_or(u32::MAX));
                 put_value(&mut out, key, &draft.bytes, draft.encrypted, cipher)?;
             }
@@ -63,7 +65,7 @@ pub(crate) fn encode_txn(txn: &Txn, cipher: &Cipher) -> Result<Vec<u8>, Encrypti
     Ok(out)
 }
 
-/// Frames already encoded transactions as the content of one log entry.
+/// Combines already encoded transactions into one frame, which becomes the content of a log entry.
 pub(crate) fn encode_batch<'a>(
     origin: u64,
     seq: u64,
@@ -79,7 +81,7 @@ pub(crate) fn encode_batch<'a>(
     })
 }
 
-/// Reads the content of one log entry.
+/// Decodes the batch of transactions in one log entry.
 pub(crate) fn decode_batch(bytes: &[u8], cipher: &Cipher) -> Result<Batch, WireError> {
     let mut reader = open_frame(Kind::Batch, bytes)?;
     let origin = reader.u64()?;

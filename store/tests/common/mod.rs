@@ -1,4 +1,5 @@
-//! Test etcd: Debian's `etcd-server` on loopback, with a temporary directory.
+//! Runs an etcd server for tests. The server is Debian's `etcd-server`. It listens on the loopback
+//! interface, and keeps its data in a temporary directory.
 
 #![allow(dead_code, unreachable_pub, clippy::unwrap_used)]
 
@@ -8,15 +9,15 @@ use std::time::{Duration, Instant};
 use skiff_store::{EtcdConfig, Store};
 use skiff_test_needs::{Port, scaled};
 
-/// Time-out for the start of etcd on a busy machine.
+/// The maximum time that etcd may take to start. The time is long enough for a busy machine.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A running etcd. Dropping it stops it.
+/// A running etcd server. Dropping this value kills the server.
 pub struct EtcdServer {
     process: Child,
     pub endpoint: String,
     dir: tempfile::TempDir,
-    /// For clients and for peers.
+    /// The two ports on which etcd listens: first the port for clients, then the port for peers.
     ports: [Port; 2],
 }
 
@@ -25,19 +26,20 @@ impl EtcdServer {
         Self::start_with("http", Port::reserve(), &[])
     }
 
-    /// Starts an etcd with TLS, configured by `flags`.
+    /// Starts an etcd server that uses TLS. `flags` are the command-line flags that configure TLS.
     pub fn start_tls(flags: &[&str]) -> Self {
         Self::start_with("https", Port::reserve(), flags)
     }
 
-    /// Starts a cluster of two members, which needs both for its quorum.
+    /// Starts an etcd cluster of two members. The cluster has a quorum only while both members run.
     pub fn start_pair() -> [Self; 2] {
         let first_port = Port::reserve();
         let second_port = Port::reserve();
         let cluster =
             format!("test=http://{},other=http://{}", first_port.address(), second_port.address());
         [("test", first_port), ("other", second_port)].map(|(name, peer)| {
-            // With the election time-out of a single member, a stall would cost the leader.
+            // Use a longer election timeout than for a single member. Otherwise the cluster would
+            // lose its leader whenever the machine stalls briefly.
             let flags = ["--name", name, "--initial-cluster", &cluster, "--election-timeout=1000"];
             Self::start_with("http", peer, &flags)
         })
@@ -52,7 +54,7 @@ impl EtcdServer {
         server
     }
 
-    /// Whether any of its files holds these bytes.
+    /// Returns whether any file in etcd's data directory contains `bytes`.
     pub fn holds(&self, bytes: &[u8]) -> bool {
         fn any_file_contains(dir: &std::path::Path, bytes: &[u8]) -> bool {
             std::fs::read_dir(dir).unwrap().any(|file| {
@@ -66,7 +68,7 @@ impl EtcdServer {
         any_file_contains(&self.dir.path().join("data"), bytes)
     }
 
-    /// Kills it with SIGKILL and starts it again with the same data.
+    /// Kills the etcd server with SIGKILL, and starts it again with the same data.
     pub fn restart(&mut self) {
         self.kill();
         self.process = spawn_etcd(self.dir.path(), &self.ports, "http", &[]);
@@ -94,7 +96,7 @@ impl EtcdServer {
         EtcdConfig::new(vec![self.endpoint.clone()], [1; 32])
     }
 
-    /// Opens a store on it and waits until it leads.
+    /// Opens a store that uses this etcd server, and waits until the store is the leader.
     pub async fn store(&self) -> Store {
         let store = Store::etcd(self.config()).await.unwrap();
         let mut leadership = store.leadership();
@@ -109,7 +111,8 @@ fn spawn_etcd(dir: &std::path::Path, ports: &[Port; 2], scheme: &str, flags: &[&
     let peer = format!("http://{}", ports[1].address());
     Command::new("etcd")
         .args(["--name", "test", "--log-level", "error"])
-        // A single member need not wait a second before its election.
+        // Shorten the election timeout, because a single member has no reason to wait a second
+        // before it elects itself.
         .args(["--heartbeat-interval", "10", "--election-timeout", "50"])
         .arg("--data-dir")
         .arg(dir.join("data"))
@@ -125,7 +128,7 @@ fn spawn_etcd(dir: &std::path::Path, ports: &[Port; 2], scheme: &str, flags: &[&
 
 impl Drop for EtcdServer {
     fn drop(&mut self) {
-        // It may be dead already.
+        // Ignore errors, because the process may already have exited.
         let _ = self.process.kill();
         let _ = self.process.wait();
     }

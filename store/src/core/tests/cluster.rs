@@ -1,5 +1,4 @@
-//! Test cluster: cores that exchange messages without a clock, a network or a
-//! disk.
+//! A Raft group for tests. Its cores exchange messages without a real clock, network or disk.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -16,7 +15,7 @@ use crate::types::{Draft, Key, Revision, Write};
 use crate::view::View;
 use crate::view::history::History;
 
-/// Messages and answers of a core.
+/// Collects the messages that a core sends to other members, and its answers to clients.
 #[derive(Default)]
 pub(super) struct Outbox {
     pub(super) messages: VecDeque<(u64, PeerMessage)>,
@@ -37,10 +36,10 @@ impl Effects for Outbox {
     }
 }
 
-/// Bytes of log that members keep for slow ones.
+/// The number of bytes of the log that each member keeps, so that slow members can catch up.
 pub(super) const KEPT_LOG_BYTES: u64 = 100 << 10;
 
-/// Ticks per second.
+/// One second, expressed as a number of Raft ticks.
 pub(super) const SECOND: usize = 10;
 
 pub(super) struct Member {
@@ -49,11 +48,12 @@ pub(super) struct Member {
     pub(super) outbox: Outbox,
 }
 
-/// A group whose messages arrive at once, unless one end is cut off.
+/// A Raft group whose messages arrive at once, unless the sender or the receiver is cut off.
 pub(super) struct Cluster {
     pub(super) members: BTreeMap<u64, Member>,
     /// Members that stopped because they were removed.
     pub(super) removed: BTreeSet<u64>,
+    /// The members that are cut off from the network. All messages from or to them are lost.
     pub(super) cut_off: BTreeSet<u64>,
     pub(super) next_ticket: Ticket,
 }
@@ -66,7 +66,8 @@ pub(super) fn contact_of_member(id: u64) -> Contact {
     Contact { address: format!("10.0.0.{id}:1"), name: format!("m{id}"), promote: false }
 }
 
-/// Starts a member of a new group, or one that joins (`members` is empty).
+/// Starts a member with a new log. If `members` is empty, the member waits to join an existing
+/// group. Otherwise, the member belongs to a new group of these members.
 pub(super) fn start_new_member(id: u64, members: &Members) -> Member {
     let mut log = MemoryLog::default();
     let mut applied = Applied { position: Position::default(), members: Arc::new(members.clone()) };
@@ -77,7 +78,7 @@ pub(super) fn start_new_member(id: u64, members: &Members) -> Member {
     start_member_from_log(id, log, applied)
 }
 
-/// Arguments of a core with this log and applied position.
+/// Returns the arguments for `Core::new`, for a member with this log and this applied position.
 pub(super) fn core_parts(id: u64, log: MemoryLog, applied: Applied) -> CoreParts<MemoryLog> {
     let machine = StateMachine::default();
     let shared = Arc::new(Shared::new(View {
@@ -139,7 +140,8 @@ impl Cluster {
                 }
                 for (to, message) in messages {
                     was_message_sent = true;
-                    // Every message passes the codec.
+                    // Encode and decode every message, so that the tests also cover the wire
+                    // format.
                     let message = PeerMessage::decode(&message.encode()).unwrap();
                     if self.cut_off.contains(&id) || self.cut_off.contains(&to) {
                         continue;
@@ -155,6 +157,8 @@ impl Cluster {
         }
     }
 
+    /// Advances the clock of every member by `times` ticks, and delivers all messages after each
+    /// tick.
     pub(super) fn run_ticks(&mut self, times: usize) {
         for _ in 0..times {
             self.members.values_mut().for_each(|member| member.core.tick());
@@ -162,7 +166,8 @@ impl Cluster {
         }
     }
 
-    /// Ticks until all reachable members follow the same reachable leader.
+    /// Runs ticks until all reachable members follow the same reachable leader. Returns the
+    /// leader's id.
     pub(super) fn wait_for_leader(&mut self) -> u64 {
         for _ in 0..60 {
             self.run_ticks(1);
@@ -210,6 +215,7 @@ impl Cluster {
         self.next_ticket
     }
 
+    /// Returns the answer that member `id` gave to a request, or `None` if the request still waits.
     pub(super) fn answer_to_request(
         &self,
         id: u64,
@@ -218,6 +224,8 @@ impl Cluster {
         self.members[&id].outbox.answers.get(&ticket)
     }
 
+    /// Returns the revision at which a write was committed, or `None` if the write still waits.
+    /// Panics if the write has failed.
     pub(super) fn committed_revision(&self, id: u64, ticket: Ticket) -> Option<u64> {
         match self.answer_to_request(id, ticket)? {
             Ok(RequestOutcome::Committed(committed)) => Some(committed.revision.0),

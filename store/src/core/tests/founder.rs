@@ -1,4 +1,5 @@
-//! The first member while its group grows and shrinks: crashes, and earlier copies of its disk.
+//! Tests of the member that bootstraps a group. While the group grows and shrinks, this first
+//! member crashes, or starts from an earlier copy of its disk.
 
 use super::*;
 use crate::log::memory::MemoryLog;
@@ -9,7 +10,7 @@ fn copy_first_member_log(cluster: &Cluster) -> MemoryLog {
     cluster.core(1).node.log().clone()
 }
 
-/// Starts the founder from its log alone, as after a crash.
+/// Starts the first member from `log`, without a saved state, as after a crash.
 fn start_first_member(cluster: &mut Cluster, log: MemoryLog) {
     let applied =
         Applied { position: FIRST_POSITION, members: Arc::new(log.initial_members().unwrap()) };
@@ -30,7 +31,9 @@ fn add_member(cluster: &mut Cluster, id: u64, promote: bool) {
     cluster.run_ticks(2 * SECOND);
 }
 
-/// A group of `size` whose founder is cut off, and has started an image of its time alone.
+/// Returns a group of `size` members whose first member is cut off and runs from an earlier copy of
+/// its disk. The copy was made while the first member was the only member. The first member has
+/// been started `starts` times from this copy.
 fn cluster_with_earlier_disk_copy(size: u64, starts: usize) -> Cluster {
     let mut cluster = Cluster::new(1);
     let earlier_log = copy_first_member_log(&cluster);
@@ -40,7 +43,8 @@ fn cluster_with_earlier_disk_copy(size: u64, starts: usize) -> Cluster {
     cluster.cut_off.insert(1);
     start_first_member(&mut cluster, earlier_log);
     (1..starts).for_each(|_| restart_first_member(&mut cluster));
-    // The copy's log reaches into those of the others, so no snapshot replaces it.
+    // These writes make the copied log overlap with the logs of the other members, so that the
+    // leader does not replace the copied log with a snapshot.
     (0..5).for_each(|_| _ = cluster.propose_put(1, "stray", vec![]));
     cluster.run_ticks(3 * SECOND);
     cluster
@@ -61,7 +65,8 @@ fn raft_alone_lets_an_earlier_copy_diverge() {
 
 #[test]
 fn an_earlier_copy_stops_without_a_word() {
-    // One other voter can only campaign. More starts give the copy an equal or a higher term.
+    // In a group of two, the other voter cannot become the leader, so it only requests votes. With
+    // more starts, the member that runs from the copy reaches the group's term or a higher term.
     for (size, starts) in [(3, 1), (3, 2), (3, 9), (2, 1), (2, 9)] {
         let mut cluster = cluster_with_earlier_disk_copy(size, starts);
         let Member { mut core, mut outbox, .. } = cluster.members.remove(&1).unwrap();
@@ -108,7 +113,7 @@ fn the_survivor_of_two_goes_on_after_a_crash() {
     cluster.deliver_all_messages();
     assert!(cluster.removed.contains(&2));
     restart_first_member(&mut cluster);
-    // A late message of the removed member is no damage.
+    // A late message from the removed member must not be mistaken for a sign of a damaged store.
     let mut late = Message { from: 2, to: 1, term: 1, ..Message::default() };
     late.set_msg_type(MessageType::MsgHeartbeat);
     cluster.members.get_mut(&1).unwrap().core.step(2, PeerMessage::Raft(Box::new(late)));

@@ -1,4 +1,4 @@
-//! Changes of membership: joining, replacing, removing.
+//! Tests of membership changes, in which members join a group, are replaced or are removed.
 
 use std::collections::BTreeSet;
 
@@ -11,7 +11,7 @@ use crate::types::Revision;
 fn a_member_joins_by_snapshot_and_becomes_a_voter() {
     let mut cluster = Cluster::new(1);
     assert!(cluster.core(1).leadership.is_leader);
-    // More than a memory log keeps, and more than a chunk carries.
+    // Write more data than an in-memory log keeps, and more than fits into one chunk of a snapshot.
     for n in 0..15_000 {
         cluster.propose_put(1, &format!("k{n}"), vec![]);
         if n % 1000 == 0 {
@@ -34,7 +34,7 @@ fn a_member_joins_by_snapshot_and_becomes_a_voter() {
     let mut ticks = 0;
     while cluster.core(1).members().voters != [1, 2] {
         assert!(ticks < 100, "{:?}", cluster.core(1).members());
-        // Some messages are lost.
+        // In every third iteration, the messages from and to the new member are lost.
         if ticks % 3 == 1 {
             cluster.cut_off.insert(2);
             cluster.members.values_mut().for_each(|member| member.core.tick());
@@ -51,13 +51,14 @@ fn a_member_joins_by_snapshot_and_becomes_a_voter() {
     let write = cluster.propose_put(2, "by the new member", vec![]);
     cluster.run_ticks(3);
     assert!(cluster.committed_revision(2, write).is_some());
-    // Its history begins where its snapshot ended.
+    // The new member's history of events begins only at the snapshot that the member received.
     assert!(cluster.members[&2].shared.view.read().history.check_in_window(Revision(1)).is_err());
 }
 
 #[test]
 fn slow_members_catch_up_from_the_log() {
-    // Bytes that it missed, and whether it continues from its own log.
+    // Each case gives the number of log bytes that the slow member misses, and whether the member
+    // can then catch up without a snapshot.
     for (missed_bytes, expects_no_snapshot) in
         [(KEPT_LOG_BYTES / 2, true), (2 * KEPT_LOG_BYTES, false)]
     {
@@ -76,7 +77,7 @@ fn slow_members_catch_up_from_the_log() {
                 index += 1;
             }
         };
-        // Until the log has been cut once, and is about to be again.
+        // Write until the leader has truncated its log for the first time.
         while cluster.core(leader).node.log().truncated_position() == FIRST_POSITION {
             write(&mut cluster, KEPT_LOG_BYTES / 4);
         }
@@ -85,7 +86,8 @@ fn slow_members_catch_up_from_the_log() {
         cluster.run_ticks(1);
         cluster.cut_off.insert(slow);
         let slow_index = cluster.core(slow).applied.position.index;
-        // A saved state covers the whole log while the member is away.
+        // While the slow member is cut off, the leader writes more entries, and then saves a
+        // checkpoint that covers its whole log.
         write(&mut cluster, missed_bytes);
         let leader_core = &mut cluster.members.get_mut(&leader).unwrap().core;
         leader_core.checkpointer = Box::new(InstantCheckpointer);
@@ -99,14 +101,15 @@ fn slow_members_catch_up_from_the_log() {
         cluster.cut_off.clear();
         cluster.run_ticks(3 * SECOND);
         cluster.assert_members_agree();
-        // A snapshot would have replaced its log.
+        // A snapshot would have replaced the slow member's log. So if its old entries still exist,
+        // the member has caught up without a snapshot.
         let needed_no_snapshot =
             cluster.core(slow).node.log().truncated_position().index <= slow_index;
         assert_eq!(needed_no_snapshot, expects_no_snapshot, "{missed_bytes}");
     }
 }
 
-/// Saves every applied entry at once.
+/// A fake checkpointer that reports every applied entry as saved at once.
 pub(super) struct InstantCheckpointer;
 
 impl Checkpointer for InstantCheckpointer {
@@ -179,7 +182,8 @@ fn a_leader_transfers_leadership_before_its_removal() {
         Some(&Ok(RequestOutcome::Changed(leader)))
     );
     assert!(!cluster.core(successor).members().contains(leader));
-    // The others ignore it, undisturbed, and tell it about its removal.
+    // When the removed member returns, the other members tell it that it was removed. Its messages
+    // must not cause an election.
     let term = cluster.core(successor).leadership.term;
     cluster.cut_off.clear();
     cluster.run_ticks(40);
@@ -197,7 +201,7 @@ fn a_removed_follower_stops() {
     assert!(cluster.removed.contains(&removed_id), "it was not told");
 }
 
-/// Stops a member. The returned function starts it again with its log.
+/// Stops a member, and returns a function that starts the member again with the same log.
 fn stop_member(cluster: &mut Cluster, id: u64) -> impl FnOnce() -> Member + use<> {
     let Core { node, applied, .. } = cluster.members.remove(&id).unwrap().core;
     move || start_member_from_log(id, node.log().clone(), applied)
@@ -239,7 +243,7 @@ fn a_removed_member_does_not_start_again() {
     let log = stop_member(&mut cluster, removed_id)().core.node.log().clone();
     cluster.request_membership_change(leader, Change::Remove { id: removed_id });
     cluster.run_ticks(2);
-    // It had applied and saved its removal.
+    // Start the member as if it had applied and saved its own removal before it stopped.
     let members = cluster.core(leader).members().clone();
     let position = Position { index: log.last_index(), term: log.hard_state().term };
     let mut core = Core::new(core_parts(removed_id, log, Applied { position, members })).unwrap();
@@ -261,12 +265,12 @@ fn a_member_that_is_behind_removes_nobody() {
     cluster.run_ticks(10);
     assert!(cluster.core(4).members().contains(4) && !cluster.core(behind).members().contains(4));
 
-    // These two reach only each other.
+    // Now the member that is behind and the new member 4 can reach only each other.
     cluster.cut_off = [1, 2, 3].into_iter().filter(|id| *id != behind).collect();
     cluster.run_ticks(10 * SECOND);
     assert_eq!(cluster.removed, BTreeSet::new());
 
-    // It ignores a removal that is older than its own state.
+    // Member 4 ignores a notice of removal that is not newer than its own state.
     let position = cluster.core(4).applied.position;
     cluster.members.get_mut(&4).unwrap().core.step(behind, PeerMessage::Removed { position });
     assert!(!cluster.core(4).removed);
@@ -341,7 +345,8 @@ fn a_member_whose_join_response_was_lost_joins_again() {
         "ids are never used again"
     );
 
-    // A member that has connected is not replaced.
+    // Once the new member has connected, another request to join from the same address does not
+    // replace that member.
     let mut joined = start_new_member(3, &Members::default());
     joined.core.contact = Some(contact_of_member(2));
     cluster.members.insert(3, joined);
@@ -364,11 +369,12 @@ fn a_quiet_leader_hands_over_at_any_tick() {
 
 #[test]
 fn a_member_with_an_earlier_store_stops_with_the_cause() {
-    // Terms and entries by which the heartbeat is ahead of the store.
+    // Each case gives the number of terms and the number of entries by which a heartbeat is ahead
+    // of the member's store, and whether the member must then stop.
     for (terms, entries, stops) in [(0, 1, true), (1, 1, true), (1, 0, true), (-1, 1, false)] {
         let mut cluster = Cluster::new(3);
         let id = cluster.wait_for_leader();
-        // The store ends with an entry that no other member has.
+        // Make the member's log end with an entry that no other member has.
         cluster.cut_off.insert(id);
         cluster.propose_put(id, "a", vec![]);
         cluster.deliver_all_messages();

@@ -1,4 +1,4 @@
-//! Groups of cores without a clock, a network or a disk.
+//! Tests of Raft groups whose cores run without a real clock, network or disk.
 
 mod cluster;
 mod founder;
@@ -37,14 +37,16 @@ fn a_group_of_one_leads_at_once_after_a_crash() {
     let members = [(1, start_new_member(1, &initial_members))].into();
     let mut cluster =
         Cluster { members, removed: BTreeSet::new(), cut_off: BTreeSet::new(), next_ticket: 0 };
-    // A later write records in the log that the first change was committed.
+    // The member's first change publishes its address. A later write records in the log that this
+    // change was committed.
     for key in ["a", "b"] {
         cluster.propose_put(1, key, Vec::new());
         cluster.run_ticks(1);
     }
     let members_with_address = cluster.core(1).members().clone();
     assert_ne!(*members_with_address, initial_members, "it has published its address");
-    // No applied state was saved: the change is applied again.
+    // The applied state was not saved before the crash, so the restarted member applies the change
+    // of its address again.
     let applied = Applied { position: FIRST_POSITION, members: Arc::new(initial_members) };
     let restarted = start_member_from_log(1, cluster.core(1).node.log().clone(), applied);
     assert!(restarted.core.leadership.is_leader);
@@ -71,8 +73,8 @@ fn no_write_is_lost_with_the_leader() {
     assert_eq!(cluster.committed_revision(other, before), Some(1));
 
     cluster.cut_off.insert(first);
-    // One write goes to the cut-off leader, which cannot commit it. One goes to
-    // a member that still follows that leader, and waits.
+    // The first write is sent to the cut-off leader, which cannot commit it. The second write is
+    // sent to a member that still follows the cut-off leader, so this write has to wait.
     let lost = cluster.propose_put(first, "lost", vec![]);
     let waiting = cluster.propose_put(other, "waits", vec![]);
     let read = cluster.request_read(first);
@@ -127,7 +129,8 @@ fn a_forwarded_write_that_is_lost_is_sent_again() {
     let leader = cluster.wait_for_leader();
     let other = if leader == 1 { 2 } else { 1 };
     let term = cluster.core(leader).leadership.term;
-    // One message is lost, the next one arrives.
+    // The follower forwards two writes to the leader. The first write is lost, and the second write
+    // arrives.
     cluster.cut_off.insert(other);
     let lost = cluster.propose_put(other, "lost", vec![]);
     cluster.deliver_all_messages();
@@ -150,8 +153,8 @@ fn a_slow_write_is_sent_again_and_takes_effect_once() {
     let leader = cluster.wait_for_leader();
     let other = (leader % 3) + 1;
     let third = (leader + 1) % 3 + 1;
-    // The leader receives it and cannot commit it: the followers' answers are
-    // lost.
+    // Runs ticks during which the leader receives only forwarded writes, and returns the number of
+    // these writes. The leader cannot commit a write, because the followers' responses are lost.
     let tick_without_responses = |cluster: &mut Cluster, ticks: usize| {
         let mut forwards = 0;
         for _ in 0..ticks {
@@ -176,7 +179,8 @@ fn a_slow_write_is_sent_again_and_takes_effect_once() {
     assert_eq!(tick_without_responses(&mut cluster, SECOND / 2), 1);
     let forwarded = cluster.core(leader).node.log().last_index();
     assert_eq!(forwarded, last + 1);
-    // Before the leader notices that nobody answers.
+    // Advance only the follower's clock, so that the follower sends the write again before the
+    // leader notices that nobody responds.
     let waiting = &mut cluster.members.get_mut(&other).unwrap().core;
     waiting.ticks += SECOND as u64;
     assert_eq!(tick_without_responses(&mut cluster, 1), 1, "sent again");
@@ -195,7 +199,7 @@ fn requests_fail_early_after_a_long_time_without_a_leader() {
     while cluster.core(leader).leadership.leader.is_some() {
         cluster.run_ticks(1);
     }
-    // An election may still succeed.
+    // The leader was lost only just now, and an election may still succeed. So these requests wait.
     let early_write = cluster.propose_put(leader, "a", vec![]);
     let early_read = cluster.request_read(leader);
     cluster.run_ticks(SECOND);

@@ -1,28 +1,31 @@
-//! Raft as transcripts: runs the commands in `core/scripts/*.txt` and compares
+//! Tests Raft with readable transcripts. Runs the commands in `core/scripts/*.txt`, and compares
 //! what happens with the text below each command.
 //!
-//! Lines that begin with `>` are commands, those with `#` comments; all others
-//! are output. `SKIFF_UPDATE_SCRIPTS=1` rewrites the output.
+//! In a script, a line that begins with `>` is a command, and a line that begins with `#` is a
+//! comment. All other lines are the expected output. Set `SKIFF_UPDATE_SCRIPTS=1` to rewrite the
+//! expected output.
 //!
 //! | command | effect |
 //! |---|---|
 //! | `members 1 2 3` | starts a group of these members |
-//! | `campaign 1` | member 1 stands for election |
+//! | `campaign 1` | makes member 1 start an election |
 //! | `elect 1` | makes member 1 the leader, without showing messages |
 //! | `deliver` | delivers messages until none is left |
-//! | `tick 10` | passes 10 ticks (a second) on each member, and delivers messages |
-//! | `wait 10` | the same without showing messages |
-//! | `propose 1 a=1` | writes through member 1 |
+//! | `tick 10` | runs 10 ticks (one second) on each member, and delivers messages |
+//! | `wait 10` | does the same as `tick 10`, without showing messages |
+//! | `propose 1 a=1` | writes `a=1` through member 1 |
 //! | `read 2` | reads the newest state through member 2 |
-//! | `partition 1 2` | cuts members 1 and 2 off from all others |
-//! | `heal` | ends the partition |
-//! | `crash 1`, `restart 1` | ends the process of member 1, starts it with its log |
+//! | `partition 1 2` | cuts members 1 and 2 off from all other members |
+//! | `heal` | removes the partition |
+//! | `crash 1` | kills the process of member 1 |
+//! | `restart 1` | starts member 1 again with its log |
 //! | `compact 1` | replaces the log of member 1 by a snapshot |
-//! | `add 1 4`, `remove 1 3` | asks member 1 to add member 4, to remove member 3 |
-//! | `status` | shows all members |
+//! | `add 1 4` | asks member 1 to add member 4 |
+//! | `remove 1 3` | asks member 1 to remove member 3 |
+//! | `status` | shows the role, the log and the state of each member |
 //!
-//! In the output `3@2` is entry 3 of the log, written in term 2. Heartbeats are
-//! shown only if a read needs them, and repeated acknowledgements are left out.
+//! In the output, `3@2` means entry 3 of the log, which was written in term 2. Heartbeats are shown
+//! only if a read needs them. Repeated acknowledgements are left out.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::Path;
@@ -57,7 +60,8 @@ fn scripts_match_their_output() {
     );
 }
 
-/// Number of the first line that differs, with both versions.
+/// Describes the first line in which the two texts differ: its number, and both versions of the
+/// line. Returns `None` if all lines are equal.
 fn first_difference(expected: &str, observed: &str) -> Option<String> {
     let mut expected = expected.lines();
     let mut observed = observed.lines();
@@ -78,8 +82,8 @@ fn first_difference(expected: &str, observed: &str) -> Option<String> {
     None
 }
 
-/// Runs the commands of a script. Returns the script with the output of this
-/// run.
+/// Runs the commands of a script. Returns the text of the script, with the output of this run in
+/// place of the expected output.
 fn run_script(script: &str) -> String {
     let mut runner = ScriptRunner::default();
     let mut text = String::new();
@@ -97,7 +101,7 @@ fn run_script(script: &str) -> String {
     text
 }
 
-/// State of a member that the transcript has reported.
+/// The state of a member that the transcript has shown most recently.
 #[derive(Default, Clone, PartialEq)]
 struct ReportedState {
     term: u64,
@@ -105,17 +109,21 @@ struct ReportedState {
     applied: u64,
 }
 
+/// Runs the commands of one script on a group of cores, and collects the transcript.
 #[derive(Default)]
 struct ScriptRunner {
     members: BTreeMap<u64, Member>,
-    /// Logs of members that have crashed.
+    /// The logs of the members that have crashed, by member id.
     crashed: BTreeMap<u64, MemoryLog>,
-    /// One side of the partition.
+    /// The ids of the members on one side of the network partition. The set is empty if there is no
+    /// partition.
     partition: BTreeSet<u64>,
+    /// The messages that were sent but not yet delivered, as (sender, receiver, message).
     in_flight: VecDeque<(u64, u64, PeerMessage)>,
-    /// Last acknowledged entry, by follower and leader.
+    /// The index of the last log entry that a follower has acknowledged, by (follower, leader).
     acknowledged: BTreeMap<(u64, u64), u64>,
-    /// Requests without an answer, as they are shown.
+    /// The requests that still wait for an answer, each with the text that describes it in the
+    /// transcript.
     requests: BTreeMap<Ticket, String>,
     next_ticket: Ticket,
     reported: BTreeMap<u64, ReportedState>,
@@ -246,7 +254,8 @@ impl ScriptRunner {
         }
     }
 
-    /// Whether a follower acknowledges the same entry again.
+    /// Returns whether the message acknowledges the same log entry as the follower's previous
+    /// acknowledgement. Also remembers the acknowledged entry for the next call.
     fn is_repeated_acknowledgement(&mut self, from: u64, to: u64, message: &PeerMessage) -> bool {
         let PeerMessage::Raft(message) = message else { return false };
         if message.get_msg_type() != MessageType::MsgAppendResponse || message.reject {
@@ -256,12 +265,14 @@ impl ScriptRunner {
         previous == Some(message.index)
     }
 
-    /// Runs a turn of a member, and reports its messages and answers.
+    /// Lets a member do all its pending work. Queues the member's messages for delivery, and adds
+    /// its answers to the transcript.
     fn run_turn(&mut self, id: u64) {
         let member = self.members.get_mut(&id).unwrap();
         let turn_result = member.core.turn(&mut member.outbox);
         let Outbox { mut messages, answers } = std::mem::take(&mut member.outbox);
-        // Raft sends to its followers in the order of a hash map.
+        // Raft sends to the followers in the order of a hash map. Sort the messages, so that the
+        // transcript is the same in every run.
         messages.make_contiguous().sort_by_key(|(to, _)| *to);
         self.in_flight.extend(messages.into_iter().map(|(to, message)| (id, to, message)));
         self.report_state_changes(id);
@@ -285,7 +296,8 @@ impl ScriptRunner {
         }
     }
 
-    /// Reports changes of term, leader and applied entries.
+    /// Adds lines to the transcript if the member's term or leader has changed, or if the member
+    /// has applied entries.
     fn report_state_changes(&mut self, id: u64) {
         let core = &self.members[&id].core;
         let log = core.node.log();
@@ -364,7 +376,7 @@ impl ScriptRunner {
     }
 }
 
-/// The transaction that `a=1` stands for.
+/// Converts a pair such as `a=1` into a transaction that writes this value to this key.
 fn put_txn_from_pair(pair: &str) -> Txn {
     let (key, value) = pair.split_once('=').unwrap();
     let bytes = value.as_bytes().to_vec().into();
@@ -372,7 +384,7 @@ fn put_txn_from_pair(pair: &str) -> Txn {
     Txn::default().write(Write::Put(Key::from(key), draft))
 }
 
-/// A message in words; `None` for those that a transcript leaves out.
+/// Describes a message in words. Returns `None` for the messages that transcripts leave out.
 fn describe_message(message: &PeerMessage) -> Option<String> {
     let message = match message {
         PeerMessage::Raft(message) => message,

@@ -1,4 +1,5 @@
-//! Transfers of snapshots over narrow links, and the time-out after them.
+//! Tests that a snapshot can be transferred over a slow network link, and that a leader's failure
+//! does not increase the election timeout.
 
 use std::collections::VecDeque;
 
@@ -19,7 +20,8 @@ fn a_snapshot_crosses_a_narrow_link_once() {
         cluster.deliver_all_messages();
         let mut leader = cluster.members.remove(&1).unwrap();
         let mut learner = start_new_member(2, &Members::default());
-        // The leader's messages wait in one stream; the answers arrive at once.
+        // Simulate a slow link. The leader's messages wait in one queue, but the learner's
+        // responses arrive at once.
         let mut stream = VecDeque::new();
         let mut available_bytes = 0;
         let mut chunks = Vec::new();

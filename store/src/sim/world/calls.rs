@@ -1,4 +1,5 @@
-//! Passes requests of simulated clients to members, and their answers back.
+//! Passes the requests of simulated clients to the members, and passes the members' answers back to
+//! the clients.
 
 use super::{Member, SimEvent, SimulatedWorld};
 use crate::checker::Outcome;
@@ -6,18 +7,20 @@ use crate::core::{RequestOutcome, Ticket};
 use crate::sim::planted::{PlantedBug, is_planted};
 use crate::types::{KeyRange, StoreError};
 
-/// Request behind a ticket.
+/// A request that waits for a member's answer: a client's call, or a membership change.
 pub(super) enum PendingRequest {
     Call { caller: usize, call: usize },
     Membership,
 }
 
 impl SimulatedWorld {
-    /// Makes the next request of a client, through a random member.
+    /// Sends the next request of a client to a random active member. If no member is active, the
+    /// client tries again later.
     pub(super) fn send_next_request(&mut self, caller: usize) -> Result<(), String> {
         let mut active_ids = self.active_member_ids();
         if self.are_faults_over {
-            // A member that was removed without knowing it cannot answer.
+            // A removed member may still run, because it does not know about its removal. Such a
+            // member cannot answer, so send no requests to it.
             let group = self
                 .leader_process()
                 .map(|process| process.shared.view.read().applied.members.clone());
@@ -50,8 +53,8 @@ impl SimulatedWorld {
             None if is_planted(PlantedBug::SkipReadIndex) => {
                 process.outbox.output.answers.push((ticket, Ok(RequestOutcome::Readable)));
             }
-            // Like `Store::snapshot_latest`: a leader without other members
-            // reads locally.
+            // A leader that is the only member reads its local state directly, as
+            // `Store::snapshot_latest` does.
             None => match process.shared.sole_leader_snapshot() {
                 Ok(Some(_)) => {
                     process.outbox.output.answers.push((ticket, Ok(RequestOutcome::Readable)))
@@ -63,6 +66,8 @@ impl SimulatedWorld {
         self.run_or_schedule_turn(id)
     }
 
+    /// Handles the answer that member `id` gave to a request. Records the outcome of a client's
+    /// call, or starts the member that a membership change has added.
     pub(super) fn handle_answer(
         &mut self,
         id: u64,
@@ -115,14 +120,19 @@ impl SimulatedWorld {
         Ok(())
     }
 
+    /// Records the outcome of a call, and schedules the client's next request.
     pub(super) fn complete_call(&mut self, caller: usize, call: usize, outcome: Outcome) {
         self.callers[caller].update_known_revisions(&outcome);
         self.history.complete(call, outcome);
         self.schedule_within(250, SimEvent::SendRequest { caller });
     }
 
-    /// Whether `through` knows `new_id` at the address of another id. A member that lags asks for an
-    /// id that is already used up; nobody runs that learner, as after a lost answer.
+    /// Returns whether the member `through` has recorded the new member `new_id` with an address
+    /// that belongs to a different id.
+    ///
+    /// The simulation derives a new member's address from the id that it expects. If `through` was
+    /// behind, the expected id is already used, so the address does not match. Nobody starts such a
+    /// learner, just as if the answer to the join request had been lost.
     fn has_address_of_other_id(&self, through: u64, new_id: u64) -> bool {
         let process = self.members.get(&through).and_then(|member| member.process.as_ref());
         let recorded = process.and_then(|process| process.core.members().contacts.get(&new_id));

@@ -1,5 +1,5 @@
-//! Injects faults into processes, machines, networks and disks, and changes the
-//! group under load.
+//! Injects faults into the simulated processes, machines, networks and disks. Also adds and removes
+//! members while clients use the group.
 
 use rand::Rng as _;
 
@@ -18,7 +18,7 @@ impl SimulatedWorld {
                 self.schedule_within(4_000, SimEvent::Restart { member: id });
             }
             Fault::Pause => {
-                // From a hiccup to longer than an election.
+                // The pause can be very short, or longer than an election takes.
                 let until = self.now + self.rng.random_range(50..4_000);
                 if let Some(member) = self.members.get_mut(&id) {
                     member.paused_until = member.paused_until.max(until);
@@ -57,9 +57,9 @@ impl SimulatedWorld {
         Ok(())
     }
 
-    /// Restarts the last founding member with another address. It is always the same
-    /// one: members that move at the same time need an administrator to find each
-    /// other.
+    /// Restarts the last of the initial members with a different address. The same member moves
+    /// every time, because several members that move at once could not find each other without an
+    /// administrator.
     fn change_address(&mut self) {
         let id = self.plan.member_count;
         self.crash_member(id);
@@ -70,10 +70,12 @@ impl SimulatedWorld {
         self.schedule_within(4_000, SimEvent::Restart { member: id });
     }
 
-    /// Loses all members but `survivor`, which an administrator makes the first of a
-    /// new group. Some of the others return later, in their old group.
+    /// Simulates the loss of all members except `survivor`. An administrator then forces a new
+    /// group, with `survivor` as its first member. Some of the lost members return later, and still
+    /// belong to the old group.
     fn lose_majority(&mut self, survivor: u64) -> Result<(), String> {
-        // What no survivor has is lost. The checks need one that has everything.
+        // Writes that the survivor does not have would be lost, and the checks would report that
+        // loss. So postpone this fault unless the survivor has applied every write.
         let Some(member) = self.members.get(&survivor) else { return Ok(()) };
         let applied = member.process.as_ref().map(|process| {
             let view = process.shared.view.read();
@@ -85,7 +87,8 @@ impl SimulatedWorld {
         }
         let ids: Vec<u64> = self.members.keys().copied().collect();
         ids.iter().for_each(|id| self.crash_member(*id));
-        // More of them would be the majority of the old group.
+        // Fewer than half of the members may return. Otherwise they could form a majority of the
+        // old group.
         let max_returning = (self.plan.member_count as usize - 1) / 2;
         for (index, id) in ids.into_iter().filter(|id| *id != survivor).enumerate() {
             if let Some(member) = self.members.get_mut(&id) {
@@ -105,8 +108,8 @@ impl SimulatedWorld {
         self.start_member(survivor)
     }
 
-    /// Replaces the first member's store by an empty one, with which it begins a group
-    /// of its own.
+    /// Replaces the first member's store by an empty store. When the member restarts, it bootstraps
+    /// a separate group.
     fn lose_first_member_store(&mut self) {
         let id = 1;
         self.crash_member(id);
@@ -115,14 +118,16 @@ impl SimulatedWorld {
         let members = Members { group, contacts, ..Members::with_single_voter(id) };
         let mut member = Member::new(id, &mut self.rng, &self.plan, Some(&members));
         member.is_in_other_group = true;
-        // Events of the former process must not reach the new one.
+        // Continue the count of process starts, so that events that were scheduled for the old
+        // process do not reach the new process.
         member.incarnation = self.members.get(&id).map_or(0, |old| old.incarnation);
         self.members.insert(id, member);
         self.schedule_within(4_000, SimEvent::Restart { member: id });
     }
 
-    /// Damages the disk of a crashed member, sometimes. Only a minority may
-    /// lose its disk for good: nothing protects against more.
+    /// Damages the disk of a crashed member, with the probability that the plan specifies. Only a
+    /// minority of the members may lose their disks permanently, because Raft cannot survive the
+    /// loss of more.
     fn maybe_damage_disk(&mut self, id: u64) {
         if !self.rng.random_bool(self.plan.damage_probability) {
             return;
@@ -138,11 +143,12 @@ impl SimulatedWorld {
         if member.disk.can_start_without(part) || part == DiskPart::Log && can_lose {
             member.disk.damage(part);
         } else if can_lose {
-            // A real member would refuse to start, with an error.
+            // With this damage, a real member would report an error and refuse to start.
             member.is_permanently_stopped = true;
         }
     }
 
+    /// Asks the member `through` to add a learner, or to remove a random member.
     fn request_random_membership_change(&mut self, through: u64) -> Result<(), String> {
         let Some(process) = self.members.get(&through).and_then(|member| member.process.as_ref())
         else {
@@ -152,7 +158,7 @@ impl SimulatedWorld {
         let member_ids: Vec<u64> = members.ids();
         let should_add = members.voters.len() < 3 || self.rng.random_bool(0.4);
         let change = if should_add && self.members.len() < 7 {
-            // The address matches the id that the member gets if the change
+            // Derive the new member's address from the id that the member will get if this change
             // succeeds.
             let contact = Contact { promote: true, ..contact_of_member(members.last_id + 1) };
             Change::AddLearner { id: 0, contact }

@@ -1,11 +1,13 @@
-//! The simulated world of one run: clock, network, disks, clients and faults.
+//! The simulated world of one run. It contains the clock, the network, the disks, the clients and
+//! the faults.
 //!
-//! A queue holds events in order of time; handling an event may add later ones.
-//! All randomness comes from the seed, so the same seed repeats the run.
+//! A queue contains the future events, sorted by time. Handling an event may add later events to
+//! the queue. All randomness comes from the seed, so the same seed always gives the same run.
 //!
-//! `process` runs the members, `calls` passes requests and answers between
-//! clients and members, `faults` injects faults, `recovery` checks that the
-//! group works again afterwards.
+//! - `process` runs the members.
+//! - `calls` passes requests and answers between the clients and the members.
+//! - `faults` injects the faults.
+//! - `recovery` checks that the group works again after the faults.
 
 mod calls;
 mod faults;
@@ -31,35 +33,41 @@ use crate::peers::stream::Greeting;
 use calls::PendingRequest;
 use process::{Member, MemberProcess, contact_of_member};
 
-/// Ticks until a request without an answer fails.
+/// The number of ticks after which a request fails if it has no answer.
 const REQUEST_TIMEOUT_TICKS: u64 = 30;
 
-/// Milliseconds between two ticks of an accurate clock.
+/// The time between two ticks of an accurate clock, in milliseconds.
 const TICK_MS: u64 = TICK.as_millis() as u64;
 
+/// Something that happens at a scheduled moment of simulated time.
 enum SimEvent {
+    /// A member's clock ticks.
     Tick {
         member: u64,
         incarnation: u64,
     },
+    /// A member handles the messages and requests that it has collected.
     Turn {
         member: u64,
         incarnation: u64,
     },
-    /// The end of a slow sync.
+    /// A slow sync of a member's disk finishes.
     SyncFinished {
         member: u64,
         incarnation: u64,
     },
-    /// A message with the greeting of its stream.
+    /// A message arrives at `address`. `greeting` is the handshake of the connection on which the
+    /// message was sent.
     MessageArrives {
         address: String,
         greeting: Greeting,
         message: Vec<u8>,
     },
+    /// A client sends its next request.
     SendRequest {
         caller: usize,
     },
+    /// A watcher receives its new events.
     PollWatch {
         watcher: usize,
     },
@@ -67,9 +75,11 @@ enum SimEvent {
     Restart {
         member: u64,
     },
+    /// A network partition ends, and the links in `cut` work again.
     HealPartition {
         cut: Vec<(u64, u64)>,
     },
+    /// A member's full disk gets free space again.
     FreeDiskSpace {
         member: u64,
     },
@@ -82,27 +92,35 @@ enum Fault {
     Partition,
     FullDisk,
     MembershipChange,
-    /// A member gets another address.
+    /// A member restarts with a different address.
     AddressChange,
-    /// Most members are lost, and another one begins a new group.
+    /// Most members are lost, and a surviving member starts a new group.
     NewGroup,
-    /// The first member's store vanishes, and it begins a group of its own.
+    /// The first member loses its store, and then bootstraps a separate group.
     VanishedStore,
 }
 
+/// The complete state of one simulation run.
 pub(super) struct SimulatedWorld {
     plan: SimulationPlan,
     rng: StdRng,
+    /// The simulated time, in milliseconds since the start of the run.
     now: u64,
+    /// The future events, by (time, sequence number). The sequence number orders events that have
+    /// the same time.
     queue: BTreeMap<(u64, u64), SimEvent>,
     scheduled_count: u64,
     members: BTreeMap<u64, Member>,
+    /// The network links that currently lose all messages, as (sender, receiver).
     cut_links: BTreeSet<(u64, u64)>,
-    /// Time until which each narrow link is occupied, by sender and receiver.
+    /// The time until which each slow network link is busy with earlier messages, by (sender,
+    /// receiver).
     busy_until: BTreeMap<(u64, u64), u64>,
+    /// Whether the phase with faults is over.
     are_faults_over: bool,
     cipher: Arc<Cipher>,
     next_run: u64,
+    /// The requests that wait for an answer, by (member, ticket).
     pending_requests: BTreeMap<(u64, Ticket), PendingRequest>,
     next_ticket: Ticket,
     callers: Vec<Caller>,
@@ -111,6 +129,7 @@ pub(super) struct SimulatedWorld {
     oracle: InvariantChecker,
 }
 
+/// The statistics of a simulation run that has passed all checks.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct RunSummary {
     pub(super) acknowledged: usize,
@@ -158,6 +177,8 @@ impl SimulatedWorld {
         }
     }
 
+    /// Runs the phase with faults, lets the group recover, and checks the history. The error
+    /// describes the first check that failed.
     pub(super) fn run(mut self) -> Result<RunSummary, String> {
         for id in self.members.keys().copied().collect::<Vec<_>>() {
             self.start_member(id)?;
@@ -203,6 +224,8 @@ impl SimulatedWorld {
         })
     }
 
+    /// Handles all events that are scheduled up to the time `end`, and then advances the clock to
+    /// `end`.
     fn run_until(&mut self, end: u64) -> Result<(), String> {
         while let Some(entry) = self.queue.first_entry()
             && entry.key().0 <= end
@@ -220,7 +243,7 @@ impl SimulatedWorld {
         self.queue.insert((time, self.scheduled_count), event);
     }
 
-    /// Schedules an event at random within the next `max_millis` milliseconds.
+    /// Schedules an event for a random time within the next `max_millis` milliseconds.
     fn schedule_within(&mut self, max_millis: u64, event: SimEvent) {
         let time = self.now + self.rng.random_range(1..=max_millis.max(1));
         self.schedule_at(time, event);
@@ -296,6 +319,8 @@ impl SimulatedWorld {
         }
     }
 
+    /// Returns the ids of the members that are running, are not paused, and belong to the main
+    /// group.
     fn active_member_ids(&self) -> Vec<u64> {
         let active = self.members.iter().filter(|(_, member)| {
             member.process.is_some() && !member.is_in_other_group && member.paused_until <= self.now
@@ -313,6 +338,7 @@ impl SimulatedWorld {
         (!ids.is_empty()).then(|| ids[self.rng.random_range(0..ids.len())])
     }
 
+    /// Sends a message over the simulated network, which may lose, duplicate or delay the message.
     fn send_message(&mut self, from: u64, to: u64, message: &PeerMessage) {
         if !self.are_faults_over && self.rng.random_bool(self.plan.loss_probability) {
             return;
@@ -329,8 +355,9 @@ impl SimulatedWorld {
         let transmitted_at = self.occupy_link(from, to, message);
         let message = message.encode();
         for _ in 0..copies {
-            // Each copy has its own delay, so that messages are reordered. A narrow link is a
-            // queue, and keeps their order.
+            // Each copy of a message gets a random delay, so that messages are reordered. But a
+            // slow link acts as a queue, so there all messages get the same delay and keep their
+            // order.
             let address = address.clone();
             let greeting = greeting.clone();
             let message = message.clone();
@@ -342,8 +369,11 @@ impl SimulatedWorld {
         }
     }
 
-    /// The time at which a message has passed its link, after all earlier ones. Values count as
-    /// large, and a message has room for a few of them.
+    /// Queues a message on its network link, behind all earlier messages. Returns the time at which
+    /// the link has transmitted the message.
+    ///
+    /// Only stored values take time to transmit. The simulation treats them as large, so a Raft
+    /// message counts as at most three values.
     fn occupy_link(&mut self, from: u64, to: u64, message: &PeerMessage) -> u64 {
         let values = match message {
             PeerMessage::Raft(message) if message.msg_type == MessageType::MsgAppend => {

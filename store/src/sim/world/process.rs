@@ -1,4 +1,5 @@
-//! Members of the group: their disks and their processes.
+//! Runs the members of the simulated group. Each member has a disk, and a process that can crash
+//! and start again.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,49 +22,56 @@ use crate::sim::planted::{PlantedBug, is_planted};
 use crate::types::StoreError;
 use crate::view::Shared;
 
-/// A member: its disk, and its process while it runs.
+/// A simulated member, which consists of a disk and, while the member runs, a process.
 pub(super) struct Member {
     pub(super) disk: Disk,
     pub(super) process: Option<MemberProcess>,
+    /// The number of times that the member's process has started. Events contain this number, so
+    /// that events for an earlier process can be ignored.
     pub(super) incarnation: u64,
-    /// Time until which the process is paused.
+    /// The simulated time until which the member's process is paused.
     pub(super) paused_until: u64,
-    /// Milliseconds between its ticks; clocks run at different speeds.
+    /// The time between two ticks of this member, in milliseconds. It differs between members,
+    /// because real clocks run at different speeds.
     pub(super) tick_millis: u64,
-    /// The member never starts again: its disk is lost, or it was removed.
+    /// Whether the member will never start again, because its disk is lost or because it was
+    /// removed.
     pub(super) is_permanently_stopped: bool,
-    /// The member runs, but in another group than all others.
+    /// Whether the member belongs to a different group than the group that the simulation checks.
     pub(super) is_in_other_group: bool,
     pub(super) address: String,
 }
 
+/// The in-memory state of a running member, which is lost in a crash.
 pub(super) struct MemberProcess {
     pub(super) core: Core<SimLog>,
     pub(super) shared: Arc<Shared>,
     pub(super) outbox: Outbox,
     pub(super) addresses: AddressBook,
-    /// Members that `addresses` follows.
+    /// The member list from which the address book was last updated.
     members: Arc<Members>,
-    /// Messages and answers that wait for the end of a slow sync.
+    /// The messages and answers that are delayed until a slow sync has finished.
     delayed_output: Option<CoreOutput>,
-    /// Newest revision that was checked.
+    /// The newest published revision of this process that the simulation has checked.
     checked_revision: u64,
-    /// A turn is scheduled for everything that arrives until then.
+    /// Whether a call of `Core::turn` is already scheduled. That call handles all messages and
+    /// requests that arrive until then.
     is_turn_scheduled: bool,
 }
 
-/// Messages and answers of one turn.
+/// Collects the messages and answers that a core produces during one call of `Core::turn`, and
+/// provides the core's clock.
 pub(super) struct Outbox {
     now: Duration,
-    /// Duration of this turn's sync, if it is slow.
+    /// The time that a sync takes during the current call of `Core::turn`, if the sync is slow.
     slow_sync_duration: Duration,
     disk: Disk,
-    /// Number of messages sent before a slow sync.
+    /// The number of messages that the core sent before a slow sync began.
     sent_before_sync: usize,
     pub(super) output: CoreOutput,
 }
 
-/// Messages to other members, and answers to clients.
+/// The messages that a core sends to other members, and the core's answers to clients.
 #[derive(Default)]
 pub(super) struct CoreOutput {
     messages: Vec<(u64, PeerMessage)>,
@@ -106,7 +114,9 @@ impl Member {
         }
     }
 
-    /// The address that this member knows of a peer, and its greeting there.
+    /// Returns the address at which this member expects the peer `to`, and the greeting with which
+    /// this member opens a connection to the peer. Returns `None` if this member is not running, or
+    /// knows no address of the peer.
     pub(super) fn peer_address_and_greeting(&self, id: u64, to: u64) -> Option<(String, Greeting)> {
         let addresses = &self.process.as_ref()?.addresses;
         let contact = Contact { address: self.address.clone(), ..contact_of_member(id) };
@@ -115,7 +125,8 @@ impl Member {
 }
 
 impl SimulatedWorld {
-    /// Starts a member's process from its disk.
+    /// Starts a member's process from the content of its disk. Does nothing if the process already
+    /// runs, or if the member is permanently stopped.
     pub(super) fn start_member(&mut self, id: u64) -> Result<(), String> {
         let seed = self.rng.random();
         self.next_run += 1;
@@ -124,7 +135,8 @@ impl SimulatedWorld {
             return Ok(());
         }
         if member.disk.is_log_damaged() {
-            // A real one would be restarted by its service manager.
+            // The member cannot start with a damaged log. Try again later, as the service manager
+            // of a real member would.
             if !self.are_faults_over {
                 self.schedule_within(2_000, SimEvent::Restart { member: id });
             }
@@ -182,8 +194,8 @@ impl SimulatedWorld {
         self.handle_turn_result(id, started)
     }
 
-    /// Runs a turn of a member, now or after a delay: a real one handles all
-    /// waiting requests in one turn.
+    /// Lets a member do its pending work, either now or after a short delay. The delay imitates a
+    /// real member, which handles all waiting requests together.
     pub(super) fn run_or_schedule_turn(&mut self, id: u64) -> Result<(), String> {
         if self.plan.max_batch_millis == 0 {
             return self.run_turn(id);
@@ -201,7 +213,7 @@ impl SimulatedWorld {
         Ok(())
     }
 
-    /// Runs a turn of a member.
+    /// Lets a member do all its pending work now, by calling `Core::turn`, and handles the results.
     pub(super) fn run_turn(&mut self, id: u64) -> Result<(), String> {
         let now = Duration::from_millis(self.now);
         let Some(process) = self.members.get_mut(&id).and_then(|member| member.process.as_mut())
@@ -218,9 +230,11 @@ impl SimulatedWorld {
         self.handle_turn_result(id, turn_result)
     }
 
-    /// Handles the results of a turn: published state, messages, answers, and
-    /// the end of the process after an error. After a slow sync, only the messages
-    /// sent before it leave at once.
+    /// Handles the results of a call of `Core::turn`. Checks the state that the member has
+    /// published, and forwards its messages and answers. If the call has failed, stops the member's
+    /// process.
+    ///
+    /// If the call included a slow sync, only the messages from before the sync are sent at once.
     pub(super) fn handle_turn_result(
         &mut self,
         id: u64,
@@ -267,17 +281,18 @@ impl SimulatedWorld {
         }
     }
 
-    /// Pauses a member for the rest of a slow sync.
+    /// Pauses a member until its slow sync has finished.
     fn pause_for_sync(&mut self, id: u64, sync_duration: Duration) {
         let until = self.now + sync_duration.as_millis() as u64;
         let Some(member) = self.members.get_mut(&id) else { return };
-        // What arrives meanwhile is handled after the output of this turn.
+        // Pause for one more millisecond, so that the member sends its delayed output before it
+        // handles anything that arrives during the sync.
         member.paused_until = member.paused_until.max(until + 1);
         let incarnation = member.incarnation;
         self.schedule_at(until, SimEvent::SyncFinished { member: id, incarnation });
     }
 
-    /// Passes on the output that waited for a slow sync.
+    /// Sends the messages and answers that were delayed by a slow sync.
     pub(super) fn send_delayed_output(&mut self, id: u64) -> Result<(), String> {
         let process = self.members.get_mut(&id).and_then(|member| member.process.as_mut());
         let delayed = process.and_then(|process| process.delayed_output.take());
@@ -296,7 +311,8 @@ impl SimulatedWorld {
         Ok(())
     }
 
-    /// Compares the published state of a member with that of the others.
+    /// Checks that the state that a member has published agrees with the other members, and records
+    /// the member's new events in the history.
     fn check_published_state(&mut self, id: u64) -> Result<(), String> {
         let member_of_main_group =
             self.members.get_mut(&id).filter(|member| !member.is_in_other_group);
@@ -310,7 +326,8 @@ impl SimulatedWorld {
         self.oracle.record_removed_members(&view.applied.members);
         let from = process.checked_revision.max(view.history.floor().0);
         let mut events = Vec::new();
-        // Most turns publish nothing.
+        // Search the history only if there is a new revision, because usually the member has
+        // published nothing.
         if view.snapshot.revision().0 > from {
             let new = view.history.events_after(crate::types::Revision(from));
             events.extend(new.map(|event| (**event).clone()));
@@ -342,7 +359,7 @@ impl SimulatedWorld {
     }
 }
 
-/// Address and name of a member.
+/// Returns the default address and the name of the member with this id.
 pub(super) fn contact_of_member(id: u64) -> Contact {
     Contact { address: format!("10.0.0.{id}:1"), name: format!("m{id}"), promote: false }
 }

@@ -3,16 +3,16 @@
 use super::{Member, PendingRequest, SimEvent, SimulatedWorld, Ticket};
 use crate::sim::callers::Workload;
 
-/// Milliseconds after the faults within which the group must work again.
+/// The time after the last fault within which the group must work again, in milliseconds.
 const RECOVERY_TIMEOUT_MS: u64 = 40_000;
 
-/// Milliseconds that an earlier request may still take: its member may be
-/// paused for a while, and then waits for its time-out.
+/// The time in milliseconds within which a request from the phase with faults must be answered. The
+/// request's member may first be paused for a while, and may then wait for the request's timeout.
 const OLD_REQUEST_TIMEOUT_MS: u64 = 10_000;
 
 impl SimulatedWorld {
-    /// Ends all faults. The group must then elect a leader, take writes through
-    /// all members and agree.
+    /// Stops all faults, and checks that the group recovers. The group must elect a leader and
+    /// accept writes through its members, and all members must reach the same state.
     pub(super) fn stop_faults_and_check_recovery(&mut self) -> Result<(), String> {
         self.are_faults_over = true;
         self.cut_links.clear();
@@ -39,7 +39,7 @@ impl SimulatedWorld {
         Err(format!("the group does not recover: {why}\n{}", self.describe_members_and_requests()))
     }
 
-    /// Describes each member in one line, for failure messages.
+    /// Describes each member and each pending request in one line, for failure messages.
     fn describe_members_and_requests(&self) -> String {
         let describe_member = |(id, member): (&u64, &Member)| match &member.process {
             None => format!("member {id}: no process, ended: {}\n", member.is_permanently_stopped),
@@ -64,7 +64,8 @@ impl SimulatedWorld {
         self.members.iter().map(describe_member).chain(request_lines).collect()
     }
 
-    /// Whether there is one leader that all members follow.
+    /// Checks that the group has exactly one leader, and that all running members follow this
+    /// leader.
     fn check_all_follow_one_leader(&self) -> Result<(), String> {
         let group = || self.members.iter().filter(|(_, member)| !member.is_in_other_group);
         let running_members =
@@ -84,12 +85,14 @@ impl SimulatedWorld {
         Ok(())
     }
 
-    /// Checks writes, then reads, and finally that all members agree.
+    /// Checks that the recovered group accepts writes. Then allows only reads for a while, and
+    /// finally checks that all members have reached the same state.
     fn check_writes_and_agreement(&mut self) -> Result<(), String> {
-        // Requests from the time of the faults end first: a single caller makes
-        // no others meanwhile.
+        // First wait until all requests from the phase with faults are answered. A client sends no
+        // new request while it waits, and a run may have only one client.
         let old_requests: Vec<_> = self.pending_requests.keys().copied().collect();
-        // On a slow disk a request waits for more ticks, and each of them takes longer.
+        // On a slow disk, a request waits for more ticks, and each tick also takes longer.
+        // Therefore the timeout factor is squared.
         let deadline = self.now + OLD_REQUEST_TIMEOUT_MS * self.plan.timeout_factor().pow(2);
         while old_requests.iter().any(|ticket| self.pending_requests.contains_key(ticket)) {
             if self.now > deadline {
@@ -124,8 +127,8 @@ impl SimulatedWorld {
             let Some(process) = &member.process else { continue };
             let view = process.shared.view.read();
             if !members.contains(*id) {
-                // A member that knows none of the remaining ones cannot ask
-                // them.
+                // A removed member must learn about its removal by asking the remaining members.
+                // This is impossible only if it knows none of the remaining members.
                 let knows_remaining_member =
                     view.applied.members.ids().iter().any(|id| members.contains(*id));
                 if knows_remaining_member {
