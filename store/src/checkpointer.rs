@@ -362,7 +362,9 @@ impl Checkpointer for DiskCheckpointer {
     fn rewrite_result(&self) -> Option<Result<(), StoreError>> {
         match self.rewrite_progress {
             RewriteProgress::Due | RewriteProgress::Running => None,
-            RewriteProgress::NoRoom => Some(Err(StoreError::Disk("no room for a snapshot".into()))),
+            RewriteProgress::NoRoom => {
+                Some(Err(StoreError::Disk("there is no room for a snapshot on the disk".into())))
+            }
             RewriteProgress::Done => Some(Ok(())),
         }
     }
@@ -411,7 +413,10 @@ impl CheckpointWorker {
             CheckpointJob::Checkpoint | CheckpointJob::Rewrite => match self.write_snapshot() {
                 Ok(position) => Some(position),
                 Err(error) if error.is_disk_full() => {
-                    tracing::warn!(%error, "no room for a snapshot, keeping the log instead");
+                    tracing::warn!(
+                        %error,
+                        "the disk has no room for a snapshot; keeping the log instead"
+                    );
                     // A saved size of zero keeps a shrinking state from triggering another
                     // checkpoint. Otherwise a full disk would cause endless retries.
                     return Ok(JobOutcome { covered: None, saved_bytes: 0 });
@@ -430,7 +435,10 @@ impl CheckpointWorker {
         }
         if let Err(error) = &save_result {
             // Deleting the tree is safe, because the snapshot and the log contain the same data.
-            tracing::warn!(%error, "the state tree is not saved, removing it until the next time");
+            tracing::warn!(
+                %error,
+                "cannot save the state tree; removing it until the next checkpoint rebuilds it"
+            );
             self.delete_tree()?;
         }
         // Return free memory to the operating system, such as the memory of entries that only the

@@ -44,7 +44,7 @@ struct CipherKey {
 /// The error for a value that cannot be decrypted, because the key is wrong or the bytes are
 /// damaged.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
-#[error("a value cannot be decrypted (wrong key or damaged bytes)")]
+#[error("a value cannot be decrypted, because the encryption key is wrong or the data is damaged")]
 pub(crate) struct EncryptionError;
 
 // The public type `Backup` contains a `Cipher`, and must stay unwind safe for compatibility with

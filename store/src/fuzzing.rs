@@ -24,7 +24,10 @@ pub fn record(data: &[u8]) {
         _ => {
             if let Ok(message) = PeerMessage::decode(&framed(Kind::Peer)) {
                 let decoded_again = PeerMessage::decode(&message.encode());
-                assert!(decoded_again.is_ok(), "a message that was read is not read again");
+                assert!(
+                    decoded_again.is_ok(),
+                    "a decoded message cannot be decoded again after it was encoded"
+                );
             }
         }
     }

@@ -178,7 +178,7 @@ impl Members {
     /// id.
     pub(crate) fn plan_change(&self, change: Change) -> Result<(Change, ConfChangeV2), Refusal> {
         if self.is_joint() {
-            return Err(Refusal::transient("another change is under way"));
+            return Err(Refusal::transient("another membership change is under way"));
         }
         let is_voter = |id: u64| self.voters.contains(&id);
         let is_learner = |id: u64| self.learners.contains(&id);
@@ -195,9 +195,10 @@ impl Members {
                     self.contacts.iter().find(|(_, other)| other.address == contact.address)
                 {
                     let address = contact.address;
-                    return Err(
-                        format!("member {id} is at {address} already; remove it first").into()
-                    );
+                    return Err(format!(
+                        "member {id} already has the address {address}; remove that member first"
+                    )
+                    .into());
                 }
                 let highest_current_id = self.ids().last().copied().unwrap_or(0);
                 let id = self.last_id.max(highest_current_id) + 1;
@@ -212,18 +213,23 @@ impl Members {
                 let mut steps = vec![(ConfChangeType::AddNode, id)];
                 if let Some(replaced_id) = replaces {
                     if !is_voter(replaced_id) {
-                        return Err(format!("there is no voter {replaced_id}").into());
+                        return Err(format!("there is no voter {replaced_id} to replace").into());
                     }
                     steps.push((ConfChangeType::RemoveNode, replaced_id));
                 } else if self.voters.len() >= MAX_VOTERS {
-                    return Err(format!("the group has {MAX_VOTERS} voters already").into());
+                    return Err(format!(
+                        "the group has {MAX_VOTERS} voters already, which is the maximum"
+                    )
+                    .into());
                 }
                 (change, steps)
             }
             Change::Remove { id } => {
                 require_member(id)?;
                 if self.voters == [id] {
-                    return Err(format!("member {id} is the only voter").into());
+                    return Err(
+                        format!("member {id} is the only voter, so it cannot be removed").into()
+                    );
                 }
                 (change, vec![(ConfChangeType::RemoveNode, id)])
             }
@@ -315,7 +321,7 @@ impl Members {
         let learners_next = read_ids()?;
         let flags = reader.u8()?;
         if flags > EXTRA_FIELDS_FLAG | 1 {
-            return Err(WireError::Invalid("unknown flags of members"));
+            return Err(WireError::Invalid("the list of members has unknown flags"));
         }
         let auto_leave = flags & 1 != 0;
         let mut members = Self {
@@ -393,7 +399,7 @@ impl Proposal {
             2 => Change::Promote { id, replaces: Some(reader.u64()?).filter(|id| *id != 0) },
             3 => Change::Remove { id },
             4 => Change::Contact { id, contact: Contact::decode(&mut reader)? },
-            _ => return Err(WireError::Invalid("unknown change of members")),
+            _ => return Err(WireError::Invalid("the membership change has an unknown type")),
         };
         reader.expect_end()?;
         Ok(Self { origin, seq, change })
@@ -454,7 +460,7 @@ mod tests {
                 "an address is used once",
                 three_voters_and_a_learner(),
                 add("a:1"),
-                Err("member 1 is at a:1 already; remove it first"),
+                Err("member 1 already has the address a:1; remove that member first"),
             ),
             (
                 "promote",
@@ -472,7 +478,7 @@ mod tests {
                 "replace nobody",
                 three_voters_and_a_learner(),
                 Change::Promote { id: 5, replaces: Some(9) },
-                Err("there is no voter 9"),
+                Err("there is no voter 9 to replace"),
             ),
             (
                 "promote a voter",
@@ -490,7 +496,7 @@ mod tests {
                 "a sixth voter",
                 five_voters.clone(),
                 Change::Promote { id: 5, replaces: None },
-                Err("the group has 5 voters already"),
+                Err("the group has 5 voters already, which is the maximum"),
             ),
             (
                 "replace in five",
@@ -503,9 +509,14 @@ mod tests {
                 "remove the last",
                 Members::with_single_voter(1),
                 Change::Remove { id: 1 },
-                Err("member 1 is the only voter"),
+                Err("member 1 is the only voter, so it cannot be removed"),
             ),
-            ("two at once", joint, Change::Remove { id: 3 }, Err("another change is under way")),
+            (
+                "two at once",
+                joint,
+                Change::Remove { id: 3 },
+                Err("another membership change is under way"),
+            ),
         ];
         for (name, members, change, expected) in cases {
             let observed = members

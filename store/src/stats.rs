@@ -146,7 +146,7 @@ impl Counters {
                 .map(|slow_sync| slow_sync.last_warning_at)
                 .filter(|warned_at| warned_at.elapsed() < MIN_WARNING_INTERVAL);
             if recent_warning_at.is_none() {
-                tracing::warn!(?took, "the store's disk is slow, and each write waits for it");
+                tracing::warn!(?took, "the store's disk is slow, which delays every write");
             }
             let last_warning_at = recent_warning_at.unwrap_or(now);
             *last_slow_sync = Some(SlowSync { took, ended: now, last_warning_at });

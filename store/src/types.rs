@@ -211,7 +211,7 @@ impl Event {
     pub fn key(&self) -> &Key {
         match (&self.entry, &self.previous) {
             (Some(entry), _) | (None, Some(entry)) => &entry.key,
-            (None, None) => unreachable!("an event has a before or an after"),
+            (None, None) => unreachable!("an event always has a previous or a new entry"),
         }
     }
 }
@@ -221,7 +221,7 @@ impl Event {
 pub enum StoreError {
     /// A condition was not met, because another client wrote first. The caller should read the key
     /// again and repeat its change.
-    #[error("{key} is not in the state that the write expected")]
+    #[error("the key {key} is not in the state that the write expected")]
     Conflict {
         /// The key whose condition was not met.
         key: Key,
@@ -273,7 +273,7 @@ pub enum StoreError {
     Disk(String),
     /// The disk does not contain what was written to it. The process must stop, and must get its
     /// data from the other members or from a backup.
-    #[error("{0}; what was acknowledged may be lost, so this member does not go on with it")]
+    #[error("{0}; acknowledged writes may be lost, so this member refuses to use its data")]
     Damaged(String),
     /// Another process, or another open store in this process, uses the store's directory.
     #[error("{0} is in use by another process")]

@@ -62,8 +62,11 @@ async fn a_restored_store_continues_after_the_backup() {
     let store = Store::open(store_config(old.path())).await.unwrap();
     write_sample_data(&store, 0, 400).await;
     let (backup, revision, expected) = back_up_during_writes(&store, old.path()).await;
-    assert!(std::fs::metadata(&backup).unwrap().len() > 3 * (64 << 10), "several pieces");
-    assert!(store.revision() > revision, "it was written to meanwhile");
+    assert!(
+        std::fs::metadata(&backup).unwrap().len() > 3 * (64 << 10),
+        "the backup must be large enough to consist of several pieces"
+    );
+    assert!(store.revision() > revision, "the store must have accepted writes during the backup");
     let newest = store.revision();
     store.close().await.unwrap();
 
@@ -113,14 +116,17 @@ async fn secrets_stay_encrypted_and_foreign_damaged_and_newer_files_are_refused(
     store.close().await.unwrap();
     let whole = std::fs::read(&path).unwrap();
     assert!(memchr::memmem::find(&whole, SECRET.as_bytes()).is_none());
-    assert!(memchr::memmem::find(&whole, b"plain/17").is_some(), "the search itself works");
+    assert!(
+        memchr::memmem::find(&whole, b"plain/17").is_some(),
+        "the search must find a key in the backup, or the check above proves nothing"
+    );
 
     let new = tempfile::tempdir().unwrap();
     let try_restore = |content: &[u8]| {
         std::fs::write(&path, content).unwrap();
         let inspected = inspect(&path);
         let restored = restore(&store_config(new.path()), &path);
-        assert!(!new.path().join("store").exists(), "nothing is left of a refused one");
+        assert!(!new.path().join("store").exists(), "a refused restore must leave no files behind");
         let restored = restored.unwrap_err();
         assert_eq!(inspected.unwrap_err().to_string(), restored.to_string());
         restored

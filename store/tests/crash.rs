@@ -112,7 +112,10 @@ fn nothing_acknowledged_is_lost() {
             }
         }
         child.wait().unwrap();
-        assert!(count >= kill_after, "round {round}: the child ended after {count} writes");
+        assert!(
+            count >= kill_after,
+            "round {round}: the child exited before it was killed, after only {count} writes"
+        );
         total += count;
 
         runtime.block_on(async {
@@ -123,13 +126,17 @@ fn nothing_acknowledged_is_lost() {
             let store = Store::open(store_config(dir, round)).await.unwrap();
             let snapshot = store.snapshot();
             for (name, (revision, value)) in &acknowledged {
-                let entry =
-                    snapshot.get(name).unwrap_or_else(|| panic!("round {round}: {name} is lost"));
-                assert!(entry.modified >= Revision(*revision), "round {round}: {name} went back");
+                let entry = snapshot.get(name).unwrap_or_else(|| {
+                    panic!("round {round}: the acknowledged key {name} is lost")
+                });
+                assert!(
+                    entry.modified >= Revision(*revision),
+                    "round {round}: {name} is older than its acknowledged write"
+                );
                 if entry.modified == Revision(*revision) {
                     assert!(
                         entry.value.starts_with(value.as_bytes()),
-                        "round {round}: {name} has another value"
+                        "round {round}: the value of {name} differs from the acknowledged value"
                     );
                 }
             }
@@ -168,7 +175,9 @@ async fn check_history(store: &Store) {
     let mut last_revisions: BTreeMap<Key, Revision> = BTreeMap::new();
     while watch.revision() < store.revision() {
         let events = match watch.next().await {
-            Err(StoreError::Compacted { .. }) => panic!("the window moved without a write"),
+            Err(StoreError::Compacted { .. }) => {
+                panic!("the history was compacted although nothing was written")
+            }
             events => events.unwrap(),
         };
         for event in events {

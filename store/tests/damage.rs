@@ -116,12 +116,16 @@ async fn a_damaged_state_tree_is_rebuilt() {
                 .unwrap();
         }
         let store = Store::open(store_config(copy.path())).await.unwrap();
-        assert_eq!(revision_and_entries(&store), expected, "place {n}");
+        assert_eq!(revision_and_entries(&store), expected, "damage at position {n}");
         write_sample_data(&store, 20).await;
         let expected = revision_and_entries(&store);
         store.close().await.unwrap();
         let store = Store::open(store_config(copy.path())).await.unwrap();
-        assert_eq!(revision_and_entries(&store), expected, "place {n}, after the repair");
+        assert_eq!(
+            revision_and_entries(&store),
+            expected,
+            "damage at position {n}, after the repair"
+        );
         store.close().await.unwrap();
     }
 }
@@ -161,8 +165,11 @@ async fn a_damaged_state_tree_is_rebuilt_where_a_panic_ends_the_process() {
             .output()
             .unwrap();
         let stdout = String::from_utf8_lossy(&output.stdout);
-        assert!(output.status.success(), "place {n}: {}: {stdout}", output.status);
-        assert!(stdout.contains(&format!("REVISION {revision}")), "place {n}: {stdout}");
+        assert!(output.status.success(), "damage at position {n}: {}: {stdout}", output.status);
+        assert!(
+            stdout.contains(&format!("REVISION {revision}")),
+            "damage at position {n}: {stdout}"
+        );
     }
 }
 
@@ -176,7 +183,11 @@ async fn a_tree_that_was_in_use_is_rebuilt() {
     store.close().await.unwrap();
     assert!(!dir.path().join("state.busy").exists());
     let store = Store::open(store_config(dir.path())).await.unwrap();
-    assert_eq!(store.stats().loaded_index, store.stats().applied_index - 1, "the tree is back");
+    assert_eq!(
+        store.stats().loaded_index,
+        store.stats().applied_index - 1,
+        "the store must start from the rebuilt state tree"
+    );
     store.close().await.unwrap();
 }
 
@@ -196,12 +207,12 @@ async fn a_damaged_log_refuses_to_start() {
             len * n / 16,
         );
         match Store::open(store_config(copy.path())).await {
-            Ok(store) => assert_eq!(store.stats().last_index, 303, "place {n}"),
+            Ok(store) => assert_eq!(store.stats().last_index, 303, "damage at position {n}"),
             Err(StoreError::Damaged(reason)) => {
                 assert!(reason.contains("log is damaged"), "{reason}");
                 refused += 1;
             }
-            Err(other) => panic!("place {n}: {other}"),
+            Err(other) => panic!("damage at position {n}: unexpected error: {other}"),
         }
     }
     assert!(refused > 0);
@@ -243,7 +254,10 @@ async fn damage_inside_the_log_is_not_taken_for_a_torn_write() {
         for start in 1..=3 {
             let error = Store::open(StoreConfig::new(copy.path(), [5; 32])).await.unwrap_err();
             let message = error.to_string();
-            assert!(message.contains("log is damaged"), "place {n}, start {start}: {message}");
+            assert!(
+                message.contains("log is damaged"),
+                "damage at position {n}, start {start}: {message}"
+            );
         }
     }
 }
@@ -301,7 +315,7 @@ async fn the_store_continues_without_space_for_a_snapshot() {
     assert_eq!(store.stats().snapshot_index, 0);
     assert!(store.stats().log_bytes > 0);
     let left = std::fs::read_dir(&snapshots).unwrap().count();
-    assert!(left < 900, "what a failed attempt wrote is removed");
+    assert!(left < 900, "a failed attempt must remove its temporary file");
     // Remove the links, so that space is available again. An attempt to write a snapshot that is
     // still running removes its own file.
     std::fs::read_dir(&snapshots)
@@ -340,7 +354,10 @@ async fn secrets_never_touch_the_disk_in_clear() {
                 .count()
         };
         assert_eq!(count_files_containing(b"TOP-SECRET"), 0);
-        assert!(count_files_containing(b"in the clear") >= 2, "the search itself works");
+        assert!(
+            count_files_containing(b"in the clear") >= 2,
+            "the search must find the unencrypted values, or the check above proves nothing"
+        );
     };
     check();
     store.close().await.unwrap();
@@ -365,7 +382,10 @@ async fn repeated_rewrites_take_limited_space() {
         ..store_config(dir.path())
     };
     let bound = config.disk_bound((OBJECTS * (VALUE + 64)) as u64);
-    assert!(bound * 2 < (OBJECTS * VALUE * ROUNDS) as u64, "more is written than may be kept");
+    assert!(
+        bound * 2 < (OBJECTS * VALUE * ROUNDS) as u64,
+        "the test must write much more data than the store may keep on disk"
+    );
     let store = Store::open(config).await.unwrap();
     let value = "z".repeat(VALUE);
     let mut largest = 0;
@@ -381,7 +401,12 @@ async fn repeated_rewrites_take_limited_space() {
         tasks.join_all().await;
         largest = largest.max(disk_usage_bytes(dir.path()));
     }
-    assert!(largest < bound, "{} of {} MiB", largest >> 20, bound >> 20);
+    assert!(
+        largest < bound,
+        "the store used {} MiB of disk space, but its limit is {} MiB",
+        largest >> 20,
+        bound >> 20
+    );
     println!("largest: {} of {} MiB, {:?}", largest >> 20, bound >> 20, store.stats());
     store.close().await.unwrap();
 }
@@ -420,7 +445,7 @@ async fn an_oversized_tree_is_replaced_at_the_start() {
         let store = Store::open(store_config(dir.path())).await.unwrap();
         assert!(!dir.path().join("state/blobs/1").exists());
         assert_eq!(revision_and_entries(&store), expected);
-        assert!(store.stats().loaded_index > 100, "from the tree");
+        assert!(store.stats().loaded_index > 100, "the store must start from the state tree");
         store.close().await.unwrap();
     }
 }

@@ -37,7 +37,9 @@ fn all_entries(store: &Store) -> Vec<Arc<Entry>> {
 }
 
 async fn with_timeout<T>(work: impl Future<Output = T>) -> T {
-    tokio::time::timeout(scaled(WAIT_TIMEOUT), work).await.expect("in time")
+    tokio::time::timeout(scaled(WAIT_TIMEOUT), work)
+        .await
+        .expect("the operation did not finish within the test's timeout")
 }
 
 async fn wait_until_leader(store: &Store) {
@@ -114,7 +116,10 @@ async fn watches_have_no_gap_after_a_restart_of_etcd() {
     let error = store.commit(put_txn("k/2", "meanwhile")).await.unwrap_err();
     assert!(matches!(error, StoreError::Unavailable(_)) && error.is_retryable(), "{error}");
     assert!(matches!(store.snapshot_latest().await, Err(StoreError::Unavailable(_))));
-    assert!(store.snapshot().get("k/1").is_some(), "what is known may be read");
+    assert!(
+        store.snapshot().get("k/1").is_some(),
+        "the store must still serve its local copy while etcd is down"
+    );
     with_timeout(store.leadership().wait_for(|leadership| leadership.leader.is_none()))
         .await
         .unwrap();
@@ -372,7 +377,11 @@ async fn reencrypted_values_need_only_the_new_key() {
     restarted.reencrypt().await.unwrap();
     let snapshot = Store::etcd(new).await.unwrap().snapshot();
     assert_eq!(snapshot.get("before").unwrap().value, "secret");
-    assert_eq!(snapshot.get("after").unwrap().modified, after, "it is not written again");
+    assert_eq!(
+        snapshot.get("after").unwrap().modified,
+        after,
+        "a value that already has the new key must not be written again"
+    );
     let refused = Store::etcd(etcd.config()).await.unwrap_err();
     assert!(refused.to_string().contains("another sealing key"), "{refused}");
 }

@@ -29,7 +29,7 @@ async fn wait_for_leader(stores: &[Store], among: &[usize]) -> usize {
         });
     }
     let first = timeout(scaled(Duration::from_secs(10)), waiting.join_next()).await;
-    first.expect("a leader in time").unwrap().unwrap()
+    first.expect("no leader was elected within the timeout").unwrap().unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -46,7 +46,11 @@ async fn all_members_write_read_and_watch_the_same() {
         assert_eq!(writer.revision(), committed.revision, "writers see their own writes");
         let reader = &stores[(round as usize + 1) % 3];
         let latest = reader.snapshot_latest().await.unwrap();
-        assert_eq!(latest.revision(), committed.revision, "and everybody who asks");
+        assert_eq!(
+            latest.revision(),
+            committed.revision,
+            "a read through another member must see the write too"
+        );
     }
     let stale = put_txn("a", "x").when(Compare::Unchanged(Key::from("a"), Revision(1)));
     assert!(matches!(stores[2].commit(stale).await, Err(StoreError::Conflict { .. })));
@@ -55,7 +59,11 @@ async fn all_members_write_read_and_watch_the_same() {
         while seen < 30 {
             for event in watch.next().await.unwrap() {
                 seen += 1;
-                assert_eq!(event.revision, Revision(seen), "no gap and no repeat");
+                assert_eq!(
+                    event.revision,
+                    Revision(seen),
+                    "a watch must neither skip nor repeat a revision"
+                );
             }
         }
     }

@@ -44,7 +44,10 @@ async fn a_former_key_opens_no_file() {
         write_secret(&store).await;
         store.close().await.unwrap();
         assert!(!files_decryptable_with(&old, dir.path()).is_empty());
-        assert!(Store::open(config(new)).await.is_err(), "it needs both keys");
+        assert!(
+            Store::open(config(new)).await.is_err(),
+            "the store must not open with the new key alone"
+        );
 
         let store = Store::open_with_keys(config(new), &[old]).await.unwrap();
         // In odd rounds, write during the re-encryption. These writes stay in the log, so they must

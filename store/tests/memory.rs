@@ -65,7 +65,8 @@ async fn a_burst_leaves_little_memory_behind() {
     println!("{before} MiB before, {peak} with all objects, {after} after {:?}", began.elapsed());
     assert!(
         after <= before + (MAX_REMAINING_BYTES >> 20),
-        "{before} MiB before, {peak}, {after} after"
+        "too much memory remains in use: {before} MiB before the burst, {peak} MiB at its peak, \
+         {after} MiB after it"
     );
     store.close().await.unwrap();
 }

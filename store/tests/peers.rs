@@ -245,8 +245,9 @@ async fn a_member_that_was_removed_while_down_is_told() {
     assert_eq!(removed, Ok(3));
 
     let returned = tls.start_member(&dir.path().join("3")).await;
-    let error =
-        timeout(scaled(WAIT_TIMEOUT), returned.store.failed()).await.expect("it waits for ever");
+    let error = timeout(scaled(WAIT_TIMEOUT), returned.store.failed())
+        .await
+        .expect("the member never learned that it was removed");
     assert_eq!(error, StoreError::Removed);
     let read = returned.store.snapshot_latest().await;
     assert!(matches!(read, Err(StoreError::Removed)), "{read:?}");
@@ -271,7 +272,10 @@ async fn one_of_three_writes_only_after_forcing_a_new_group() {
         timeout(scaled(Duration::from_secs(15)), first.store.commit(encrypted_put_txn("a", "1")))
             .await
             .unwrap();
-    assert!(matches!(error, Err(StoreError::Unavailable(_))), "one of three decides nothing");
+    assert!(
+        matches!(error, Err(StoreError::Unavailable(_))),
+        "one of three members must not be able to commit a write"
+    );
     // Restart the member with `force_new_group`, so that it becomes the only member of a new group.
     first.stop().await;
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -280,7 +284,10 @@ async fn one_of_three_writes_only_after_forcing_a_new_group() {
         .await;
     assert_eq!(forced.store.members().len(), 1);
     assert_eq!(forced.get_with_retries("k7").await.unwrap().len(), 300);
-    assert!(forced.store.stats().compacted.0 > skiff_store::REVISION_GAP, "others may be ahead");
+    assert!(
+        forced.store.stats().compacted.0 > skiff_store::REVISION_GAP,
+        "the new group must skip revisions, because the lost members may have been ahead"
+    );
     forced.put_with_retries("a", "2").await;
     let group = forced.store.group();
     forced.stop().await;

@@ -76,7 +76,11 @@ async fn watches_resume_across_a_restart() {
     store.close().await.unwrap();
 
     let store = Store::open(config).await.unwrap();
-    assert_eq!(store.stats().loaded_index, applied, "from the tree, without a replay");
+    assert_eq!(
+        store.stats().loaded_index,
+        applied,
+        "the store must start from the state tree, without replaying the log"
+    );
     assert_eq!(visible_state(&store), expected);
     let mut watch = store.watch(KeyRange::all(), Revision(0)).unwrap();
     let mut after = Vec::new();
@@ -103,14 +107,18 @@ async fn snapshots_and_truncation_lose_nothing() {
         store.close().await.unwrap();
         let store = Store::open(config.clone()).await.unwrap();
         assert_eq!(visible_state(&store), expected);
-        assert_eq!(store.stats().loaded_index, applied, "from the tree");
+        assert_eq!(store.stats().loaded_index, applied, "the store must start from the state tree");
         // Start again without the state tree, so that the store must load a snapshot.
         store.close().await.unwrap();
         skiff_files::remove_tree(&dir.path().join("state")).unwrap();
         let store = Store::open(config.clone()).await.unwrap();
         assert_eq!(visible_state(&store), expected);
         let loaded = store.stats().loaded_index;
-        assert!(loaded >= snapshot, "from a snapshot: {loaded}, the one before was {snapshot}");
+        assert!(
+            loaded >= snapshot,
+            "the store must start from the snapshot at index {snapshot} or a newer one, but it \
+             loaded index {loaded}"
+        );
         store.close().await.unwrap();
     }
 }
@@ -158,7 +166,11 @@ async fn opens_a_store_of_the_first_release() {
                 assert_eq!(stats.digest, 283_484_225_199_479_424_642_987_074_287_340_668_026);
             }
             assert_eq!(store.snapshot().get("key/4").unwrap().value, "value 44");
-            assert_eq!(store.group(), 0, "its group had no number, and keeps none");
+            assert_eq!(
+                store.group(),
+                0,
+                "a store of the first release has no group number, and must not get one"
+            );
             store.commit(put_txn(&format!("new/{start}"), "value", true)).await.unwrap();
             store.close().await.unwrap();
         }
@@ -175,7 +187,7 @@ async fn each_new_store_is_a_group_of_its_own() {
         let group = store.group();
         store.close().await.unwrap();
         let store = Store::open(config).await.unwrap();
-        assert_eq!(store.group(), group, "it keeps its number");
+        assert_eq!(store.group(), group, "the store must keep its group number after a restart");
         store.close().await.unwrap();
         groups.insert(group);
     }

@@ -45,7 +45,7 @@ async fn a_save_never_occupies_all_threads_of_sled() {
         let max_writes = MAX_CONCURRENT_WRITES.swap(0, SeqCst);
         assert!(
             (1..SLED_THREADS).contains(&max_writes),
-            "{max_writes} writes at once for {size} bytes"
+            "{max_writes} writes ran at the same time while values of {size} bytes were saved"
         );
     }
 }

@@ -78,12 +78,16 @@ async fn a_write_is_read_back_at_its_revision() {
         assert_eq!(
             replaced.entries[0].created,
             nth_revision(1),
-            "{kind}: a replacement keeps its creation"
+            "{kind}: replacing a value must keep the key's creation revision"
         );
         let deletion = store.commit(delete_txn("a")).await.unwrap();
         assert_eq!(deletion.deleted, replaced.entries, "{kind}");
         let recreated = store.commit(put_txn("a", "3")).await.unwrap();
-        assert_eq!(recreated.entries[0].created, nth_revision(4), "{kind}: a new life begins anew");
+        assert_eq!(
+            recreated.entries[0].created,
+            nth_revision(4),
+            "{kind}: a key that is created again must get a new creation revision"
+        );
     }
 }
 
@@ -128,17 +132,17 @@ async fn failed_and_empty_transactions_take_no_revision() {
         assert_eq!(
             store.commit(delete_txn("b")).await.unwrap().revision,
             nth_revision(1),
-            "{kind}: nothing to delete"
+            "{kind}: deleting a missing key must not take a revision"
         );
         assert_eq!(
             store.commit(Txn::default()).await.unwrap().revision,
             nth_revision(1),
-            "{kind}: nothing at all"
+            "{kind}: an empty transaction must not take a revision"
         );
         assert_eq!(
             store.commit(put_txn("c", "x")).await.unwrap().revision,
             nth_revision(2),
-            "{kind}: no gap"
+            "{kind}: the revisions must have no gap"
         );
     }
 }
@@ -196,7 +200,11 @@ async fn snapshots_are_immutable() {
         assert!(again.range(&KeyRange::all()).eq(before.range(&KeyRange::all())), "{kind}");
         assert_eq!(store.snapshot_latest().await.unwrap().revision(), nth_revision(13), "{kind}");
         let empty = KeyRange { start: key("z"), end: Some(key("a")) };
-        assert_eq!(before.range(&empty).count(), 0, "{kind}: a range that ends before it starts");
+        assert_eq!(
+            before.range(&empty).count(),
+            0,
+            "{kind}: a range that ends before it starts must be empty"
+        );
         assert!(
             matches!(store.snapshot_at(nth_revision(14)), Err(StoreError::Future { .. })),
             "{kind}"
@@ -239,7 +247,7 @@ async fn a_watch_reports_every_change_once_and_in_order() {
         assert_eq!(
             watch.revision(),
             store.revision(),
-            "{kind}: progress covers what did not concern it"
+            "{kind}: the watch's revision must also advance past changes of other keys"
         );
     }
 }
@@ -351,7 +359,11 @@ async fn watches_outside_the_window_get_an_error() {
         store.commit(put_txn("a", &n.to_string())).await.unwrap();
     }
     let oldest = store.stats().compacted;
-    assert!(oldest > Revision(300), "the window is bounded by bytes, it begins after {oldest}");
+    assert!(
+        oldest > Revision(300),
+        "the history must be limited by its size in bytes, but it still begins after revision \
+         {oldest}"
+    );
     match slow.next().await {
         Err(StoreError::Compacted { wanted: Revision(0), oldest: reported }) => {
             assert_eq!(reported, oldest)
@@ -420,5 +432,9 @@ async fn many_writers_share_a_sync() {
     tasks.join_all().await;
     let stats = store.stats();
     assert_eq!(stats.transactions, 200);
-    assert!(stats.syncs - before < 100, "{} syncs for 200 writes", stats.syncs - before);
+    assert!(
+        stats.syncs - before < 100,
+        "the writes must share syncs, but there were {} syncs for 200 writes",
+        stats.syncs - before
+    );
 }

@@ -174,7 +174,10 @@ impl History {
                 Ok(())
             }
             Some(recorded) if *recorded == changes => Ok(()),
-            Some(recorded) => Err(format!("revision {revision} is {changes:?} and {recorded:?}")),
+            Some(recorded) => Err(format!(
+                "revision {revision} was published with two different sets of changes: \
+                 {changes:?} and {recorded:?}"
+            )),
         }
     }
 
@@ -210,7 +213,8 @@ impl History {
             return Ok(());
         }
         Err(format!(
-            "a watch of {prefix:?} told {received:?} after {after} and up to {to}, there was {expected:?}"
+            "a watch of {prefix:?} reported {received:?} after revision {after} and up to \
+             revision {to}, but the real changes were {expected:?}"
         ))
     }
 
@@ -220,7 +224,9 @@ impl History {
         if !self.has_only_some_keys {
             for (revision, expected) in self.changes.keys().zip(1..) {
                 if *revision != expected {
-                    return Err(format!("revision {expected} is missing"));
+                    return Err(format!(
+                        "revision {expected} is missing from the published changes"
+                    ));
                 }
             }
         }
@@ -237,7 +243,8 @@ impl History {
                         || *revision < call.known_revision + u64::from(*changed)
                     {
                         return violation(format!(
-                            "{} was known before it began",
+                            "the call's revision is stale or was never published; revision {} \
+                             was known before it began",
                             call.known_revision
                         ));
                     }
@@ -259,14 +266,22 @@ impl History {
                 (Operation::Write(txn), Some(Outcome::Conflict { key, modified })) => {
                     let is_on_key = |compare: &&Compare| condition_key(compare) == Some(key);
                     let Some(compare) = txn.compares.iter().find(is_on_key) else {
-                        return violation("it named no condition on that key".into());
+                        return violation(
+                            "the conflict refers to a key on which the transaction has no \
+                             condition"
+                                .into(),
+                        );
                     };
                     if is_condition_true(compare, *modified) {
-                        return violation("the condition holds for what it was told".into());
+                        return violation(
+                            "the call reported a conflict, but the condition is true for the \
+                             reported state of the key"
+                                .into(),
+                        );
                     }
                     if !states.had_state_since(key, *modified, call.known_revision) {
                         return violation(format!(
-                            "never so after revision {}",
+                            "the key was never in the reported state at revision {} or later",
                             call.known_revision
                         ));
                     }
@@ -274,7 +289,8 @@ impl History {
                 (Operation::Write(txn), Some(Outcome::Refused)) => {
                     if !states.was_any_condition_false_since(&txn.compares, call.known_revision) {
                         return violation(format!(
-                            "all held at any time after {}",
+                            "the transaction was refused, but all its conditions were true at \
+                             revision {} and later",
                             call.known_revision
                         ));
                     }
@@ -283,7 +299,7 @@ impl History {
                     let modified = entry.as_ref().map(|(revision, _)| *revision);
                     if !states.had_state_since(key, modified, call.known_revision) {
                         return violation(format!(
-                            "never so after revision {}",
+                            "the key was never in the reported state at revision {} or later",
                             call.known_revision
                         ));
                     }
@@ -293,20 +309,24 @@ impl History {
                             .and_then(|(_, value)| value.as_ref())
                             != Some(value)
                     {
-                        return violation(format!("revision {revision} wrote another value"));
+                        return violation(format!(
+                            "the value that was read is not the value that revision {revision} \
+                             wrote"
+                        ));
                     }
                 }
                 (Operation::Read, Some(Outcome::Read { revision, entries })) => {
                     let is_unpublished = !self.has_only_some_keys && *revision > self.newest();
                     if *revision < call.known_revision || is_unpublished {
                         return violation(format!(
-                            "{} was known before it began",
+                            "the read's revision is stale or was never published; revision {} \
+                             was known before it began",
                             call.known_revision
                         ));
                     }
                     if states.entries_at_revision(*revision) != *entries {
                         return violation(format!(
-                            "the state was {:?}",
+                            "the read returned wrong entries; the state at its revision was {:?}",
                             states.entries_at_revision(*revision)
                         ));
                     }
@@ -314,21 +334,24 @@ impl History {
                 (Operation::Write(_), Some(Outcome::Deposed))
                 | (_, None | Some(Outcome::Unknown)) => {}
                 (operation, outcome) => {
-                    return violation(format!("{operation:?} cannot bring {outcome:?}"));
+                    return violation(format!(
+                        "the operation {operation:?} cannot have the outcome {outcome:?}"
+                    ));
                 }
             }
         }
         let mut terms = terms_by_revision.values();
         if !terms.clone().is_sorted() {
             return Err(format!(
-                "a deposed leader wrote: {:?}",
+                "a deposed leader has written, because the terms of successive writes decrease: \
+                 {:?}",
                 terms.by_ref().collect::<Vec<_>>()
             ));
         }
         acknowledged_deletes.sort_unstable();
         if let Some(duplicate) = acknowledged_deletes.windows(2).find(|pair| pair[0] == pair[1]) {
             return Err(format!(
-                "two calls were told of the deletion at revision {}",
+                "two calls both reported that they made the deletion at revision {}",
                 duplicate[0]
             ));
         }
@@ -349,7 +372,10 @@ impl History {
             if let Some(key) = condition_key(compare)
                 && !is_condition_true(compare, states.last_write_revision(key, before))
             {
-                return Some(format!("{compare:?} did not hold at revision {before}"));
+                return Some(format!(
+                    "the transaction succeeded, but its condition {compare:?} was false at \
+                     revision {before}"
+                ));
             }
         }
         let mut expected = Vec::new();
@@ -368,7 +394,12 @@ impl History {
         let no_changes = Vec::new();
         let recorded =
             if changed { self.changes.get(&revision).unwrap_or(&no_changes) } else { &no_changes };
-        (*recorded != expected).then(|| format!("revision {revision} is {recorded:?}"))
+        (*recorded != expected).then(|| {
+            format!(
+                "the changes at revision {revision} differ from the transaction's writes: \
+                 {recorded:?}"
+            )
+        })
     }
 
     /// Checks that each change was made by a call, and that each call took effect at most once. A
@@ -386,7 +417,8 @@ impl History {
                             && before != *revision
                         {
                             return Err(format!(
-                                "call {call} took effect at revisions {before} and {revision}"
+                                "call {call} took effect twice, at revisions {before} and \
+                                 {revision}"
                             ));
                         }
                     }
@@ -407,7 +439,10 @@ impl History {
             };
             let requests = self.calls.iter().filter(may_have_deleted_key).count();
             if count > requests {
-                return Err(format!("{key} was deleted {count} times, {requests} asked for it"));
+                return Err(format!(
+                    "{key} was deleted {count} times without an acknowledgement, but only \
+                     {requests} unanswered calls tried to delete it"
+                ));
             }
         }
         Ok(())
@@ -416,10 +451,13 @@ impl History {
     /// Returns the number of the call that wrote `value`. Returns an error if there is no such
     /// call, or if that call cannot have taken effect at `revision`.
     fn call_that_wrote(&self, value: &[u8], revision: u64) -> Result<usize, String> {
-        let number: usize = (std::str::from_utf8(value).ok())
-            .and_then(|text| text.parse().ok())
-            .ok_or_else(|| format!("revision {revision} holds {value:?}, which nobody wrote"))?;
-        let call = self.calls.get(number).ok_or_else(|| format!("there is no call {number}"))?;
+        let number: usize =
+            (std::str::from_utf8(value).ok()).and_then(|text| text.parse().ok()).ok_or_else(
+                || format!("revision {revision} contains the value {value:?}, which no call wrote"),
+            )?;
+        let call = self.calls.get(number).ok_or_else(|| {
+            format!("a stored value refers to call {number}, but there is no such call")
+        })?;
         let is_possible = match &call.outcome {
             Some(Outcome::Written { revision: written, changed }) => {
                 *changed && *written == revision
@@ -436,7 +474,11 @@ impl History {
         if is_possible {
             Ok(number)
         } else {
-            Err(format!("call {number} was told {:?}, it has written {revision}", call.outcome))
+            Err(format!(
+                "call {number} had the outcome {:?}, so it cannot have written revision \
+                 {revision}, but that revision contains its value",
+                call.outcome
+            ))
         }
     }
 }

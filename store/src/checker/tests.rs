@@ -187,13 +187,19 @@ fn watches_report_every_change_once_and_in_order() {
         history.check_watch(prefix, after, to, received).is_ok()
     };
     assert!(check("", 2, 9, &all));
-    assert!(check("a", 0, 5, &all[..1]), "of some keys, up to some revision");
+    assert!(
+        check("a", 0, 5, &all[..1]),
+        "a watch of some keys up to an earlier revision must be accepted"
+    );
     assert!(check("", 6, 6, &[]));
-    assert!(!check("", 2, 5, &all[..1]), "one is missing at the end");
-    assert!(!check("", 2, 6, &all[1..]), "one is missing at the beginning");
-    assert!(!check("", 3, 6, &all), "one is repeated");
+    assert!(!check("", 2, 5, &all[..1]), "the last change is missing, so the check must fail");
+    assert!(!check("", 2, 6, &all[1..]), "the first change is missing, so the check must fail");
+    assert!(!check("", 3, 6, &all), "a change is repeated, so the check must fail");
     let [first, second, third] = all.clone();
-    assert!(!check("", 2, 6, &[second, first, third]), "they are out of order");
+    assert!(
+        !check("", 2, 6, &[second, first, third]),
+        "the changes are out of order, so the check must fail"
+    );
 }
 
 #[test]

@@ -73,8 +73,8 @@ impl<L: LogStore> Core<L> {
         // The refusal is temporary, because a newly elected leader may not have heard from all
         // members yet.
         Err(Refusal::transient(format!(
-            "only {alive_count} of {} voters would live, which is no majority; \
-             first start member {}, or remove it",
+            "only {alive_count} of {} voters would be running after the change, which is no \
+             majority; first start member {}, or remove it",
             voters.len(),
             dead_ids.join(" and ")
         )))
@@ -110,12 +110,14 @@ impl<L: LogStore> Core<L> {
             let (_, conf_change) = self.members().plan_change(change)?;
             self.check_quorum_after_change(&conf_change)?;
             let successor = self.best_successor();
-            let successor =
-                successor.ok_or("no other voter is up to date to take over".to_owned())?;
+            let successor = successor.ok_or(
+                "no other voter is up to date enough to take over as the leader".to_owned(),
+            )?;
             self.node.transfer_leadership_to(successor);
             let leader = self.member;
             return Err(Refusal::transient(format!(
-                "member {leader} leads and hands over to member {successor}"
+                "member {leader} is the leader, and must first transfer its leadership to \
+                 member {successor}"
             )));
         }
 
@@ -125,7 +127,10 @@ impl<L: LogStore> Core<L> {
             && let Some(id) = self.find_unconnected_learner(&contact.address)
         {
             self.propose_membership_change(None, Change::Remove { id });
-            return Err(Refusal::transient(format!("member {id} never connected and is removed")));
+            return Err(Refusal::transient(format!(
+                "member {id} has the same address but never connected, so it is being removed \
+                 first"
+            )));
         }
 
         // Check that the change is valid, and that a majority of the voters is alive after it.
@@ -135,7 +140,9 @@ impl<L: LogStore> Core<L> {
         if let Change::Promote { id, .. } = change
             && !self.is_member_alive(id)
         {
-            return Err(Refusal::transient(format!("member {id} does not answer; start it first")));
+            return Err(Refusal::transient(format!(
+                "member {id} does not respond, so it cannot become a voter; start it first"
+            )));
         }
         self.node
             .propose_change(&Proposal { origin, seq, change }, &conf_change)
@@ -183,8 +190,8 @@ impl<L: LogStore> Core<L> {
                 Some(refusal) => Err(StoreError::from(refusal)),
             };
             match &answer {
-                Ok(_) => tracing::info!(?change, "the group has changed"),
-                Err(why) => tracing::info!(?change, %why, "the group has not changed"),
+                Ok(_) => tracing::info!(?change, "the members of the Raft group have changed"),
+                Err(why) => tracing::info!(?change, %why, "a membership change was refused"),
             }
             for ticket in self.proposals.take_committed(origin, seq) {
                 answers.push((ticket, answer.clone()));
@@ -231,7 +238,11 @@ impl<L: LogStore> Core<L> {
         if position.index <= self.applied.position.index {
             return;
         }
-        tracing::info!(by = from, index = position.index, "this member was removed");
+        tracing::info!(
+            by = from,
+            index = position.index,
+            "this member was removed from the Raft group"
+        );
         self.removed = true;
     }
 

@@ -131,7 +131,11 @@ impl<L: LogStore> Core<L> {
         let meta = match decode_meta(&offer.get_snapshot().data) {
             Ok(meta) if meta.applied.position == position => meta,
             Ok(_) | Err(_) => {
-                tracing::warn!(from, "a snapshot is offered with the summary of another one");
+                tracing::warn!(
+                    from,
+                    "ignoring an offered snapshot, because its summary is invalid or belongs to \
+                     another snapshot"
+                );
                 return;
             }
         };
@@ -185,7 +189,10 @@ impl<L: LogStore> Core<L> {
                 let mut is_last_chunk = true;
                 for (_, entry) in remaining_entries.by_ref() {
                     let Ok(record) = wire::encode_entry(entry, &self.cipher) else {
-                        tracing::error!(key = %entry.key, "an entry cannot be encrypted");
+                        tracing::error!(
+                            key = %entry.key,
+                            "cannot send a snapshot, because one of its entries cannot be encrypted"
+                        );
                         return;
                     };
                     bytes += record.len();
@@ -232,12 +239,17 @@ impl<L: LogStore> Core<L> {
                 // The record's checksum was valid, so this member lacks the encryption key. Another
                 // transfer would fail in the same way.
                 Err(error @ wire::WireError::Encryption(_)) => {
-                    let why = format!("the snapshot of member {from}: {error}");
+                    let why = format!("cannot read the snapshot from member {from}: {error}");
                     self.damage = Some(crate::StoreError::Damaged(why));
                     return;
                 }
                 Err(error) => {
-                    tracing::warn!(%error, from, "a record of a snapshot cannot be decoded");
+                    tracing::warn!(
+                        %error,
+                        from,
+                        "discarding a snapshot from the leader, because one of its records cannot \
+                         be decoded"
+                    );
                     self.incoming_snapshot = None;
                     return;
                 }
@@ -256,7 +268,11 @@ impl<L: LogStore> Core<L> {
         };
         let machine = StateMachine::restore(entries, meta.revision);
         if (machine.entries().len() as u64, machine.digest()) != (meta.count, meta.digest) {
-            tracing::warn!(from, "the records of a snapshot do not match its summary");
+            tracing::warn!(
+                from,
+                "discarding a snapshot from the leader, because its records do not match its \
+                 summary"
+            );
             return;
         }
         self.received_snapshot = Some(ReceivedSnapshot { meta, machine });
@@ -310,7 +326,10 @@ impl<L: LogStore> Core<L> {
         wait.heartbeats += u64::from(self.was_heard_in_last_tick(peer));
         let has_timed_out = self.ticks >= wait.start_tick + TRANSFER_TIMEOUT_TICKS;
         if has_timed_out {
-            tracing::warn!(peer, "the transfer of a snapshot stands still and is given up");
+            tracing::warn!(
+                peer,
+                "abandoning the transfer of a snapshot, because it makes no progress"
+            );
         }
         !has_timed_out
     }

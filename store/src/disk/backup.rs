@@ -57,18 +57,19 @@ const PIECE_BYTES: usize = 64 << 10;
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {
     /// The file is not a backup.
-    #[error("this is not a backup of Skiff")]
+    #[error("this file is not a backup of Skiff")]
     NotABackup,
     /// The backup has an unknown format version, so a newer release of Skiff wrote it.
     #[error(
-        "this backup has format {0}, this program reads format {FORMAT}: use the program that wrote it"
+        "this backup has format {0}, this program reads format {FORMAT_VERSION}: use the \
+         version of Skiff that wrote the backup"
     )]
     Newer(u32),
     /// The file is incomplete, or it was modified after it was written.
     #[error("this backup is damaged ({0}): use another one")]
     Damaged(String),
     /// The backup was encrypted with a key that the caller does not have.
-    #[error("this backup was made under another sealing key")]
+    #[error("this backup was made under another sealing key (the key that encrypts Secrets)")]
     Key,
     /// The target directory already contains the files of a store.
     #[error("{} holds a store already", .0.display())]

@@ -59,8 +59,8 @@ pub(super) fn force_new_group_once(
         }
         (true, true) => {
             tracing::warn!(
-                "a new group was forced at an earlier start, going on with it; \
-                 to force another one, start once without the flag before"
+                "a new group was already forced at an earlier start, so this member continues \
+                 with that group; to force another new group, first start once without the flag"
             );
             Ok(())
         }
@@ -91,7 +91,12 @@ fn start_new_group(
     // may have seen them.
     let revision = first_revision_after_recovery(machine.revision(), SystemTime::now());
     let meta = Meta::from_machine(&machine, applied, revision);
-    tracing::warn!(member, left = ?old.members.ids(), index, "beginning a new group of one");
+    tracing::warn!(
+        member,
+        left = ?old.members.ids(),
+        index,
+        "starting a new Raft group with this member as its only member"
+    );
     snapshot_file::write_received(&snapshot_dir, &meta, machine.entries(), cipher)
         .map_err(|error| disk_error(&snapshot_dir, &error))?;
     adopt_received_snapshot(dir, cipher, log)
@@ -111,7 +116,7 @@ pub(crate) fn replay_into_new_group(
     let old_members = &old.members;
     if !old_members.contains(member) {
         return Err(StoreError::Membership(format!(
-            "member {member} has not received anything of its group yet; use another member"
+            "member {member} has not received any data from its group yet; use another member"
         )));
     }
     replay_log(log, cipher, machine, &mut position, |_| {})?;
@@ -146,7 +151,7 @@ pub(super) fn replay_log(
                 continue;
             }
             let batch = wire::decode_batch(&entry.data, cipher).map_err(|error| {
-                StoreError::Damaged(format!("log entry {}: {error}", entry.index))
+                StoreError::Damaged(format!("cannot decode log entry {}: {error}", entry.index))
             })?;
             for txn in batch.txns {
                 // Ignore the result. As in normal operation, a transaction whose condition fails

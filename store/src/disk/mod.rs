@@ -77,7 +77,8 @@ pub(crate) fn open(
     std::fs::create_dir_all(dir).map_err(|error| disk_error(dir, &error))?;
     let lock = lock_data_dir(dir)?;
     if dir.join(RESTORING_FILE).exists() {
-        let reason = format!("the restore into {} did not finish; run it again", dir.display());
+        let reason =
+            format!("the restore into {} did not finish; run the restore again", dir.display());
         return Err(StoreError::Invalid(reason));
     }
     ensure_format_file(dir, &cipher)?;
@@ -127,8 +128,10 @@ pub(crate) fn open(
 
     let applied_index = loaded.applied.position.index;
     if applied_index > log.last_index() {
-        let reason =
-            format!("it ends at entry {}, but entry {applied_index} was applied", log.last_index());
+        let reason = format!(
+            "the last log entry is {}, but entry {applied_index} was already applied",
+            log.last_index()
+        );
         return Err(log_to_store_error(dir, &LogError::Damaged(reason)));
     }
 
@@ -283,11 +286,12 @@ fn ensure_format_file(dir: &Path, cipher: &Cipher) -> Result<(), StoreError> {
         ["skiff-store", version, key_id] => match version.parse::<u32>() {
             Ok(FORMAT_VERSION) if cipher.has_key_id(key_id) => Ok(()),
             Ok(FORMAT_VERSION) => Err(StoreError::Invalid(format!(
-                "{} was made with another sealing key",
+                "{} was made with another sealing key (the key that encrypts Secrets)",
                 dir.display()
             ))),
             Ok(version) => Err(StoreError::Invalid(format!(
-                "{} has format {version}, this program reads format {FORMAT_VERSION}: use the program that wrote it",
+                "{} has format {version}, this program reads format {FORMAT_VERSION}: use the \
+                 version of Skiff that wrote the data",
                 dir.display()
             ))),
             Err(_) => Err(StoreError::Disk(format!("{} is damaged", path.display()))),
@@ -313,14 +317,17 @@ fn load_tree(tree: &mut TreeState, log: &EngineLog) -> Result<Option<LoadedState
             return Ok(Some(loaded));
         }
         Ok(Some(loaded)) => format!(
-            "it ends at entry {}, the log begins after entry {}",
+            "the state tree ends at entry {}, but the log only begins after entry {}",
             loaded.applied.position.index,
             log.truncated_position().index
         ),
         Ok(None) => return Ok(None),
         Err(StateError::Damaged(reason) | StateError::Io { reason, .. }) => reason,
     };
-    tracing::warn!(%reason, "rebuilding the state tree from snapshot and log");
+    tracing::warn!(
+        %reason,
+        "the state tree cannot be used; rebuilding it from the snapshot and the log"
+    );
     tree.delete_all().map_err(|error| StoreError::Disk(error.to_string()))?;
     Ok(None)
 }
@@ -352,7 +359,8 @@ fn load_snapshot(
             events: Vec::new(),
         }),
         Ok(_) => Err(StoreError::Damaged(format!(
-            "{} has no snapshot of entry {}, before which the log was dropped",
+            "{} has no snapshot that includes entry {}, although the log was deleted up to that \
+             entry",
             dir.display(),
             truncated.index
         ))),

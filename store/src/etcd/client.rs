@@ -55,7 +55,7 @@ impl Client {
 pub(super) fn response_revision(header: Option<proto::Header>) -> Result<Revision, CallError> {
     header
         .map(|header| Revision(header.revision as u64))
-        .ok_or_else(|| CallError::Failed("an answer without a header".into()))
+        .ok_or_else(|| CallError::Failed("the response has no header".into()))
 }
 
 // These methods inspect the error's text, because etcd's refusals differ only in their text.

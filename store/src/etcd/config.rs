@@ -72,14 +72,16 @@ pub(super) fn tls_client_config(tls: &EtcdTls) -> Result<Arc<rustls::ClientConfi
         StoreError::Invalid(format!("{what} for etcd cannot be used: {error}"))
     };
     let roots =
-        skiff_http::read_roots(&tls.ca).map_err(|error| invalid("the authority", &error))?;
+        skiff_http::read_roots(&tls.ca).map_err(|error| invalid("the CA certificate", &error))?;
     if roots.is_empty() {
-        return Err(invalid("the authority", &"it holds no certificate"));
+        return Err(invalid("the CA file", &"it contains no certificate"));
     }
     let identity = tls.identity.as_ref().map(|(chain, key)| skiff_http::read_identity(chain, key));
     let identity = identity.transpose().map_err(|error| match error {
-        PemError::Key(_) => invalid("the key", &error),
-        PemError::Certificate(_) | PemError::Unusable(_) => invalid("the certificate", &error),
+        PemError::Key(_) => invalid("the client key", &error),
+        PemError::Certificate(_) | PemError::Unusable(_) => {
+            invalid("the client certificate", &error)
+        }
     })?;
     let identity = identity.map(|identity| Arc::new(SingleCertAndKey::from(identity)) as _);
     Ok(Arc::new(skiff_http::client_config(Trust::Roots(Arc::new(roots)), identity, &[b"h2"])))

@@ -84,16 +84,20 @@ fn compare_format(stored: &str, expected: &str, prefix: &str) -> Result<(), Stor
         _ if stored == expected => Ok(()),
         ["skiff-store", version, _] if version == FORMAT_VERSION.to_string() => {
             Err(StoreError::Invalid(format!(
-                "what etcd holds under {} was made with another sealing key",
+                "the data in etcd under {} was made with another sealing key (the key that \
+                 encrypts Secrets)",
                 prefix
             )))
         }
         ["skiff-store", version, _] => Err(StoreError::Invalid(format!(
-            "what etcd holds under {} has format {version}, this program reads format {FORMAT_VERSION}: \
-             use the program that wrote it",
+            "the data in etcd under {} has format {version}, this program reads format \
+             {FORMAT_VERSION}: use the version of Skiff that wrote the data",
             prefix
         ))),
-        _ => Err(StoreError::Invalid(format!("what etcd holds under {} is not of Skiff", prefix))),
+        _ => Err(StoreError::Invalid(format!(
+            "the data in etcd under {} was not written by Skiff",
+            prefix
+        ))),
     }
 }
 
@@ -107,8 +111,8 @@ mod tests {
             ("skiff-store 1 00ff", None),
             ("skiff-store 1 00fe", Some("another sealing key")),
             ("skiff-store 2 00ff", Some("has format 2, this program reads format 1")),
-            ("something else", Some("not of Skiff")),
-            ("", Some("not of Skiff")),
+            ("something else", Some("not written by Skiff")),
+            ("", Some("not written by Skiff")),
         ];
         for (stored, expected) in cases {
             let result = compare_format(stored, "skiff-store 1 00ff", "/skiff");

@@ -34,7 +34,7 @@ const REFUSAL_CODES: [Code; 4] =
 #[derive(Debug, Clone, thiserror::Error)]
 pub(super) enum CallError {
     /// etcd refused the request, so the request had no effect.
-    #[error("etcd refuses: {0}")]
+    #[error("etcd refused the request: {0}")]
     Refused(String),
     /// The call failed, or its outcome is unknown.
     #[error("etcd: {0}")]
@@ -59,7 +59,7 @@ impl From<grpc::Error> for CallError {
                 call_failed(format!("HTTP status {http_status}"))
             }
             Malformed(_, status) if status.code() == Code::Unknown => {
-                call_failed("an answer without a status")
+                call_failed("the response has no gRPC status")
             }
             Malformed(_, status) | Broken(status) => call_failed(status.message()),
         }
@@ -104,7 +104,7 @@ impl Channel {
     ) -> Result<A, CallError> {
         let request = Request::new(request.encode_to_vec());
         let responses = self.ensure_connection().await?.client.call(method, request).await?;
-        responses.single().await?.ok_or_else(|| call_failed("an answer without a message"))
+        responses.single().await?.ok_or_else(|| call_failed("the response contains no message"))
     }
 
     /// Sends a request to etcd and returns the stream of responses.
@@ -130,7 +130,7 @@ impl Channel {
             state.connection = Some(connection.clone());
             return Ok(connection);
         }
-        let mut last_error = call_failed("no endpoints");
+        let mut last_error = call_failed("no endpoints are configured");
         for _ in 0..self.endpoints.len() {
             let endpoint = state.next_endpoint % self.endpoints.len();
             // Advance the index before connecting. Then the next attempt uses another endpoint,
@@ -153,7 +153,7 @@ impl Channel {
     async fn connect(&self, endpoint: &str) -> Result<Client, CallError> {
         tokio::time::timeout(CONNECT_TIMEOUT, self.handshake(endpoint))
             .await
-            .unwrap_or_else(|_| Err(call_failed("no connection in time")))
+            .unwrap_or_else(|_| Err(call_failed("the attempt to connect timed out")))
     }
 
     async fn handshake(&self, endpoint: &str) -> Result<Client, CallError> {
@@ -216,7 +216,7 @@ impl Channel {
             if matches!(tokio::time::timeout(CHECK_TIMEOUT, check()).await, Ok(Ok(_))) {
                 break;
             }
-            tracing::warn!(endpoint, "this member of etcd does not answer, trying the next");
+            tracing::warn!(endpoint, "this etcd member does not respond; trying the next member");
             self.drop_connection().await;
         }
         Ok(())
@@ -246,7 +246,7 @@ mod tests {
         let malformed =
             |http: u16, status| grpc::Error::Malformed(http.try_into().unwrap(), status);
         let cases = [
-            (malformed(200, Status::unknown("")), "an answer without a status"),
+            (malformed(200, Status::unknown("")), "the response has no gRPC status"),
             (malformed(403, Status::permission_denied("")), "HTTP status 403 Forbidden"),
             (grpc::Error::Broken(Status::resource_exhausted("reset")), "reset"),
         ];

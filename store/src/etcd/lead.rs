@@ -93,7 +93,10 @@ impl Candidate {
             }
             if election.connected && election.leader.is_none() {
                 if let Err(error) = self.try_to_lead().await {
-                    tracing::warn!(%error, "cannot ask etcd for leadership, will try again");
+                    tracing::warn!(
+                        %error,
+                        "cannot take part in the leader election in etcd, will try again"
+                    );
                     sleep(RETRY_DELAY).await;
                 }
                 continue;
@@ -117,7 +120,7 @@ impl Candidate {
         let request = LeaseRequest { id: lease };
         let revoke = self.client.channel.call::<EmptyResponse>(LEASE_REVOKE, &request);
         if let Err(error) = self.with_timeout(revoke).await {
-            tracing::debug!(%error, "the lease ends by itself");
+            tracing::debug!(%error, "cannot revoke the leader's lease; it will expire by itself");
         }
         result
     }
@@ -222,7 +225,7 @@ impl Candidate {
     ) -> Result<T, CallError> {
         timeout(LEASE_TTL, call)
             .await
-            .unwrap_or_else(|_| Err(CallError::Failed("no answer in time".into())))
+            .unwrap_or_else(|_| Err(CallError::Failed("the request timed out".into())))
     }
 
     fn publish_leadership(&self, election: ElectionState, is_leader: bool) {

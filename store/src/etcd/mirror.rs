@@ -182,7 +182,8 @@ impl Mirror {
             // etcd's revision has decreased, so etcd was restored from a backup. It would now reuse
             // revisions that clients have already seen, but with different content.
             return Err(WatchStopReason::Fatal(StoreError::Disk(format!(
-                "etcd is at revision {newest} and has been at {} before",
+                "etcd went back to revision {newest} from revision {}; it may have been \
+                 restored from a backup",
                 self.machine.revision()
             ))));
         }
@@ -198,7 +199,7 @@ impl Mirror {
             let response: Option<proto::WatchResponse> =
                 responses.next().await.map_err(CallError::from)?;
             let response =
-                response.ok_or_else(|| CallError::Failed("the stream has ended".into()))?;
+                response.ok_or_else(|| CallError::Failed("the watch stream was closed".into()))?;
             if response.compact_revision > 0 {
                 return Err(WatchStopReason::Compacted);
             }
@@ -301,14 +302,16 @@ impl Mirror {
         match self.client.channel.call::<EmptyResponse>(proto::COMPACT, &request).await {
             Ok(_) => tracing::debug!(revision = expired.0, "etcd compacted its history"),
             // Another client, or etcd itself, has probably compacted this revision already.
-            Err(error) => tracing::debug!(%error, "etcd did not compact"),
+            Err(error) => tracing::debug!(%error, "etcd did not compact its history"),
         }
         Ok(())
     }
 }
 
 fn etcd_emptied_error() -> StoreError {
-    StoreError::Disk("etcd was emptied; restore its data".into())
+    StoreError::Disk(
+        "etcd was emptied, so the cluster's objects are missing; restore etcd's data".into(),
+    )
 }
 
 /// Loads all of the store's entries and the current leader from etcd, all at the same revision.

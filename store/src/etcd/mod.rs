@@ -65,7 +65,7 @@ pub(crate) async fn open(
     requests: mpsc::Receiver<Request>,
 ) -> Result<Writer, StoreError> {
     if config.endpoints.is_empty() {
-        return Err(StoreError::Invalid("no etcd endpoint is named".into()));
+        return Err(StoreError::Invalid("no etcd endpoint is configured".into()));
     }
     let tls = config.tls.as_ref().map(tls_client_config).transpose()?;
     let client = Client {
@@ -119,7 +119,7 @@ async fn run_store_tasks(mirror: Mirror, writer: Writer, mut requests: mpsc::Rec
                     .spawn(async move { drop(reply.send(writer.latest_snapshot().await)) });
             }
             Some(Request::Change { reply, .. }) => {
-                let why = "etcd has members of its own, see `etcdctl member`";
+                let why = "etcd manages its own members; use `etcdctl member`";
                 drop(reply.send(Err(StoreError::Membership(why.into()))));
             }
             // These requests need no work. A store on etcd has no peers and no checkpoints, and it

@@ -204,7 +204,11 @@ impl Writer {
                         )?));
                     }
                 }
-                _ => return Err(StoreError::Unavailable("etcd answers something else".into())),
+                _ => {
+                    return Err(StoreError::Unavailable(
+                        "etcd's response does not match the writes of the transaction".into(),
+                    ));
+                }
             }
         }
         Ok(committed)
@@ -240,13 +244,15 @@ impl Writer {
                 return Ok(StoreError::Conflict { key: key.clone(), current });
             }
         }
-        Err(StoreError::Unavailable("etcd refuses without a reason".into()))
+        Err(StoreError::Unavailable(
+            "etcd rejected the transaction, but its response shows no failed condition".into(),
+        ))
     }
 }
 
 /// Returns the error for a request to etcd that has timed out.
 pub(super) fn timeout_error(time_limit: Duration) -> StoreError {
-    StoreError::Unavailable(format!("etcd did not answer within {} s", time_limit.as_secs_f32()))
+    StoreError::Unavailable(format!("etcd did not respond within {} s", time_limit.as_secs_f32()))
 }
 
 /// Converts a key and value from etcd to an entry.
@@ -255,8 +261,9 @@ pub(super) fn entry_from_etcd(
     kv: &KeyValue,
     cipher: &Cipher,
 ) -> Result<Entry, StoreError> {
-    let draft = wire::decode_draft(&key, &kv.value, cipher)
-        .map_err(|error| StoreError::Disk(format!("etcd's value of {key}: {error}")))?;
+    let draft = wire::decode_draft(&key, &kv.value, cipher).map_err(|error| {
+        StoreError::Disk(format!("cannot decode etcd's value of {key}: {error}"))
+    })?;
     let modified = Revision(kv.mod_revision as u64);
     Ok(Entry {
         key,

@@ -105,8 +105,9 @@ impl EngineLog {
         let engine = Engine::open_with_file_system(engine_config(dir), files)
             .map_err(open_failure_to_log_error)?;
         let marker = match engine.get(RAFT_GROUP_ID, MARKER_KEY) {
-            Some(bytes) => BatchMarker::decode(&bytes)
-                .map_err(|error| log_damaged_error("its last mark", &error))?,
+            Some(bytes) => BatchMarker::decode(&bytes).map_err(|error| {
+                log_damaged_error("the marker of its last batch is unreadable", &error)
+            })?,
             None => BatchMarker::default(),
         };
         if let Some(closed_after_batch) = closed_after_batch {
@@ -180,7 +181,8 @@ impl EngineLog {
             if let Some((entry, index)) =
                 page.iter().zip(next..).find(|(entry, index)| entry.index != *index)
             {
-                let reason = format!("entry {index} has the index {}", entry.index);
+                let reason =
+                    format!("the entry at position {index} has the wrong index {}", entry.index);
                 return Err(LogError::Damaged(reason));
             }
             let earlier_bytes = self.sizes_at_open.last().map_or(0, |&(_, bytes)| bytes);
@@ -198,7 +200,9 @@ impl EngineLog {
         if commit <= last {
             return Ok(());
         }
-        Err(LogError::Damaged(format!("it ends at entry {last}, but entry {commit} was committed")))
+        Err(LogError::Damaged(format!(
+            "the last log entry is {last}, but entry {commit} was already committed"
+        )))
     }
 
     fn read_entries_from_files(&self, low: u64, high: u64) -> Result<Vec<Entry>, LogError> {
@@ -280,7 +284,7 @@ impl LogStore for EngineLog {
         let mut batch = LogBatch::default();
         put_record(&mut batch, BOOTSTRAP_KEY, record)?;
         put_record(&mut batch, MARKER_KEY, marker.encode())?;
-        self.write_and_sync(&mut batch, "begun")?;
+        self.write_and_sync(&mut batch, "initialized")?;
         self.bootstrap = Some(members.clone());
         self.truncated = FIRST_POSITION;
         self.last_index = FIRST_POSITION.index;
@@ -414,7 +418,7 @@ impl BatchMarker {
     fn decode(bytes: &[u8]) -> Result<Self, WireError> {
         let mut reader = wire::open_frame(Kind::HardState, bytes)?;
         if reader.u64()?.to_le_bytes() != *tail::MAGIC {
-            return Err(WireError::Invalid("not a mark"));
+            return Err(WireError::Invalid("it is not a batch marker"));
         }
         let batch_number = reader.u64()?;
         let term = reader.u64()?;
@@ -458,7 +462,7 @@ fn read_record<T>(
             reader.expect_end()?;
             Ok(Some(record))
         })
-        .map_err(|error| log_damaged_error("a record", &error))
+        .map_err(|error| log_damaged_error("cannot read its metadata", &error))
 }
 
 fn open_failure_to_log_error(error: raft_engine::Error) -> LogError {

@@ -58,7 +58,8 @@ pub(super) fn check_complete_after_close(
         return Ok(());
     }
     Err(Damage(format!(
-        "it was closed after batch {closed_after_batch}, but batch {last_readable} is the last readable one"
+        "the log was closed after batch {closed_after_batch}, but batch {last_readable} is the \
+         last readable batch"
     )))
 }
 

@@ -121,7 +121,11 @@ impl PeerMessage {
                 let payload = match reader.u8()? {
                     1 => Payload::Batch(read_owned_bytes(&mut reader)?),
                     2 => Payload::Change(read_owned_bytes(&mut reader)?),
-                    _ => return Err(WireError::Invalid("unknown proposal")),
+                    _ => {
+                        return Err(WireError::Invalid(
+                            "the forwarded proposal has an unknown type",
+                        ));
+                    }
                 };
                 Self::Forward(Forward { term, run, number, seq, payload })
             }
@@ -145,7 +149,11 @@ impl PeerMessage {
             }
             6 => Self::MembershipQuery,
             7 => Self::Removed { position: read_position(&mut reader)? },
-            _ => return Err(WireError::Invalid("unknown message")),
+            _ => {
+                return Err(WireError::Invalid(
+                    "the message from another member has an unknown type",
+                ));
+            }
         };
         reader.expect_end()?;
         Ok(message)

@@ -50,7 +50,7 @@ impl AddressBook {
         let Greeting { group, from, to, contact } = greeting;
         if *to != self.member || from == to {
             return Err(PeerError::Greeting(format!(
-                "member {from} looks for member {to}, this is member {}",
+                "member {from} wants to connect to member {to}, but this is member {}",
                 self.member
             )));
         }
@@ -119,9 +119,13 @@ mod tests {
             (
                 "another receiver",
                 greeting(7, 2, 3),
-                Err("member 2 looks for member 3, this is member 1"),
+                Err("member 2 wants to connect to member 3, but this is member 1"),
             ),
-            ("itself", greeting(7, 1, 1), Err("member 1 looks for member 1, this is member 1")),
+            (
+                "itself",
+                greeting(7, 1, 1),
+                Err("member 1 wants to connect to member 1, but this is member 1"),
+            ),
             ("another group", greeting(8, 2, 1), Err("member 2 belongs to another group")),
         ];
         for (name, greeting, expected) in cases {

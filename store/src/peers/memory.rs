@@ -74,7 +74,11 @@ impl Transport for MemoryTransport {
                 return;
             }
             Err(error) => {
-                tracing::error!(%error, to, "a message cannot be decoded");
+                tracing::error!(
+                    %error,
+                    to,
+                    "dropping a message to another member, because it cannot be decoded"
+                );
                 return;
             }
         };

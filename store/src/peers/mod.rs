@@ -35,7 +35,10 @@ impl Transport for NoPeersTransport {
     fn start(&self, _: u64, _: WeakSender<Request>) {}
 
     fn send(&self, to: u64, _: PeerMessage) {
-        tracing::debug!(to, "no transport to another member");
+        tracing::debug!(
+            to,
+            "dropping a message to another member, because this store has no peers configured"
+        );
     }
 
     fn update_members(&self, _: &Members) {}

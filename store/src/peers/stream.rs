@@ -73,16 +73,16 @@ impl std::fmt::Debug for PeerConfig {
 #[derive(Debug, thiserror::Error)]
 pub enum PeerError {
     /// The connection broke.
-    #[error("the stream broke: {0}")]
+    #[error("the connection to another member broke: {0}")]
     Io(#[from] std::io::Error),
     /// The peer sent data that is not a valid message.
-    #[error("the peer sent something else: {0}")]
+    #[error("another member sent invalid data: {0}")]
     Message(String),
     /// The peer's greeting is meant for a different member or a different group.
     #[error("{0}")]
     Greeting(String),
     /// The same peer has opened a newer stream, or the store has been closed.
-    #[error("the stream is not needed any more")]
+    #[error("the stream from another member is not needed any more")]
     Replaced,
 }
 
@@ -220,7 +220,10 @@ impl Transport for Streams {
     fn send(&self, to: u64, message: PeerMessage) {
         let mut state = self.state.lock();
         let Some(address) = state.addresses.address(to).map(str::to_owned) else {
-            tracing::debug!(to, "nobody knows where this member is");
+            tracing::debug!(
+                to,
+                "dropping a message, because the address of the receiving member is unknown"
+            );
             return;
         };
         if state.links.get(&to).is_none_or(|link| link.address != address) {
@@ -275,7 +278,11 @@ impl OutgoingStream {
                 Ok(stream) => {
                     let was_reachable = std::mem::replace(&mut reachable, true);
                     if !was_reachable {
-                        tracing::info!(member = self.to, address = self.address, "reached again");
+                        tracing::info!(
+                            member = self.to,
+                            address = self.address,
+                            "another member of the store is reachable again"
+                        );
                     }
                     match self.send_messages(stream, first, &mut messages_rx).await {
                         Ok(()) => return,
@@ -286,7 +293,12 @@ impl OutgoingStream {
             };
             let was_reachable = std::mem::replace(&mut reachable, false);
             if was_reachable {
-                tracing::info!(member = self.to, address = self.address, %error, "not reached");
+                tracing::info!(
+                    member = self.to,
+                    address = self.address,
+                    %error,
+                    "cannot reach another member of the store"
+                );
             }
             if let Some(requests) = self.requests.upgrade() {
                 // If the driver's queue is full, skip this report. The next failure reports the
@@ -343,7 +355,9 @@ impl OutgoingStream {
         // stream or is faulty.
         let closed = async {
             let read = from_peer.read_u8().await;
-            read.map(|_| PeerError::Message("data on a one-way stream".into()))
+            read.map(|_| {
+                PeerError::Message("it sent data on a stream on which it may only receive".into())
+            })
         };
         tokio::select! {
             written = write => written,
@@ -364,7 +378,7 @@ async fn write_frame(stream: &mut (impl AsyncWrite + Unpin), frame: &[u8]) -> st
 async fn read_frame(stream: &mut (impl AsyncRead + Unpin)) -> Result<Vec<u8>, PeerError> {
     let len = stream.read_u32_le().await?;
     if len > MAX_MESSAGE_BYTES {
-        return Err(PeerError::Message(format!("a message of {len} bytes")));
+        return Err(PeerError::Message(format!("a message of {len} bytes exceeds the size limit")));
     }
     // Let the buffer grow as data arrives, so that a wrong length cannot cause a large allocation.
     let mut frame = Vec::new();

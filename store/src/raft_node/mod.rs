@@ -173,7 +173,7 @@ impl<L: LogStore> RaftNode<L> {
         };
         let storage = RaftStorage { log, members: members.clone(), applied };
         let raw = RawNode::new(&config, storage, &tracing_logger())
-            .map_err(|error| LogError::Damaged(format!("Raft refuses it: {error}")))?;
+            .map_err(|error| LogError::Damaged(format!("Raft cannot start from it: {error}")))?;
         let mut node = Self { raw, applied_own_term: 0, seed, partial_step: 0 };
         node.derandomize_timeout();
         Ok(node)
@@ -183,7 +183,7 @@ impl<L: LogStore> RaftNode<L> {
     pub(crate) fn campaign(&mut self) -> Result<(), LogError> {
         let result = self.raw.campaign();
         self.derandomize_timeout();
-        result.map_err(|error| LogError::Damaged(format!("cannot campaign: {error}")))
+        result.map_err(|error| LogError::Damaged(format!("cannot start an election: {error}")))
     }
 
     /// Advances Raft's clocks by one tick. `election_timeout` is the current election timeout in
@@ -214,7 +214,7 @@ impl<L: LogStore> RaftNode<L> {
         // Raft rejects messages from removed members and from past terms. The sender needs no
         // response.
         if let Err(error) = self.raw.step(message) {
-            tracing::debug!(%error, "a message was not taken");
+            tracing::debug!(%error, "Raft rejected a message from another member");
         }
         self.derandomize_timeout();
     }

@@ -148,7 +148,7 @@ impl Watcher {
                 // The member has not yet reached the watcher's revision. The watcher tries again
                 // later, possibly at another member.
                 Err(StoreError::Future { .. }) => {}
-                Err(error) => return Err(format!("a watch is refused: {error}")),
+                Err(error) => return Err(format!("cannot open a watch: {error}")),
             }
         }
         let Some((_, shared, watch)) = &mut self.open_watch else { return Ok(()) };
@@ -160,7 +160,7 @@ impl Watcher {
                 self.relist(&shared);
                 return Ok(());
             }
-            Err(error) => return Err(format!("a watch ends: {error}")),
+            Err(error) => return Err(format!("a watch failed unexpectedly: {error}")),
         };
         let reached = watch.revision().0;
         let received: Vec<_> =

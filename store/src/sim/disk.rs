@@ -130,7 +130,7 @@ impl DiskContent {
     fn sync(&mut self, leave_unsynced: usize) {
         let synced = self.unsynced.len().saturating_sub(leave_unsynced);
         for (entries, hard_state) in self.unsynced.drain(..synced) {
-            self.log.append(&entries, &hard_state).expect("memory does not fail");
+            self.log.append(&entries, &hard_state).expect("an in-memory log cannot fail");
         }
     }
 }
@@ -149,7 +149,7 @@ impl Disk {
     pub(super) fn new(seed: u64, plan: &SimulationPlan, members: Option<&Members>) -> Self {
         let mut log = MemoryLog::default();
         if let Some(members) = members {
-            log.initialize(members).expect("memory does not fail");
+            log.initialize(members).expect("an in-memory log cannot fail");
         }
         Self(Arc::new(Mutex::new(DiskContent {
             log,
@@ -279,7 +279,7 @@ impl Disk {
                 let mut hard_state = content.log.hard_state();
                 hard_state.term = hard_state.term.max(position.term);
                 hard_state.commit = position.index;
-                content.log.reset(position, &hard_state).expect("memory does not fail");
+                content.log.reset(position, &hard_state).expect("an in-memory log cannot fail");
             }
             content.snapshot = Some(received);
         }
@@ -303,11 +303,16 @@ impl Disk {
                     members: Arc::new(content.log.initial_members().unwrap_or_default()),
                 },
             },
-            None => return Err(format!("no state since entry {}", truncated.index)),
+            None => {
+                return Err(format!(
+                    "the log is truncated up to entry {}, but no saved state covers that entry",
+                    truncated.index
+                ));
+            }
         };
         if saved.applied.position.index > content.log.last_index() {
             return Err(format!(
-                "the log ends at entry {}, entry {} was applied",
+                "the log ends at entry {}, but the saved state has already applied entry {}",
                 content.log.last_index(),
                 saved.applied.position.index
             ));
@@ -402,7 +407,7 @@ impl LogStore for SimLog {
     fn truncate(&mut self, to: Position) -> Result<(), LogError> {
         self.in_memory.truncate(to)?;
         self.disk.lock_content().run_with_possible_crash(|content| {
-            content.log.truncate(to).expect("memory does not fail")
+            content.log.truncate(to).expect("an in-memory log cannot fail")
         })
     }
 
@@ -410,7 +415,7 @@ impl LogStore for SimLog {
         self.in_memory.reset(to, hard_state)?;
         self.disk.lock_content().run_with_possible_crash(|content| {
             content.unsynced.clear();
-            content.log.reset(to, hard_state).expect("memory does not fail");
+            content.log.reset(to, hard_state).expect("an in-memory log cannot fail");
         })
     }
 

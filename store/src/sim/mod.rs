@@ -58,7 +58,7 @@ fn simulate_seed(seed: u64, planted: Option<PlantedBug>) -> Result<RunSummary, S
     result.unwrap_or_else(|panic| {
         let text = panic.downcast_ref::<String>().map(String::as_str);
         let text = text.or_else(|| panic.downcast_ref::<&str>().copied());
-        Err(format!("a member panics: {}", text.unwrap_or("without a message")))
+        Err(format!("a simulated member panicked: {}", text.unwrap_or("without a message")))
     })
 }
 
@@ -91,12 +91,17 @@ fn find_first_failing_seed(
                 })
             })
             .collect();
-        workers.into_iter().filter_map(|worker| worker.join().expect("a run panicked")).min()
+        workers
+            .into_iter()
+            .filter_map(|worker| worker.join().expect("a worker thread of the simulation panicked"))
+            .min()
     })
 }
 
 fn number_from_env(variable: &str, default: u64) -> u64 {
-    std::env::var(variable).map_or(default, |text| text.parse().expect("a number"))
+    std::env::var(variable).map_or(default, |text| {
+        text.parse().expect("the environment variable must contain a number")
+    })
 }
 
 #[test]
@@ -110,7 +115,10 @@ fn all_seeds_pass_the_checks() {
         events.fetch_add(summary.events, Ordering::Relaxed);
     };
     if let Some((seed, why)) = find_first_failing_seed(from..from + count, None, &add_to_totals) {
-        panic!("seed {seed}: {why}\nagain: make sim FROM={seed} SEEDS=1");
+        panic!(
+            "the simulation of seed {seed} failed: {why}\nto repeat it, run: make sim \
+             FROM={seed} SEEDS=1"
+        );
     }
     let [writes, watched, events] = [writes, watched, events].map(AtomicU64::into_inner);
     println!(
@@ -119,7 +127,10 @@ fn all_seeds_pass_the_checks() {
     // A group that does nothing would also pass all checks, so require some activity. A single seed
     // may have little activity, so this requirement applies only if there are enough seeds.
     let has_enough_activity = writes > 20 * count && watched > 10 * count;
-    assert!(has_enough_activity || count < DEFAULT_SEED_COUNT, "too little happened");
+    assert!(
+        has_enough_activity || count < DEFAULT_SEED_COUNT,
+        "the simulation acknowledged too few writes or delivered too few watch events"
+    );
 }
 
 #[test]
@@ -127,7 +138,8 @@ fn planted_bugs_are_found() {
     let max_seeds = search_size(DEFAULT_SEED_COUNT, u64::MAX);
     for (bug, within) in PlantedBug::ALL.into_iter().filter(|(_, within)| *within <= max_seeds) {
         let failure = find_first_failing_seed(0..within, Some(bug), &|_| {});
-        let (seed, why) = failure.unwrap_or_else(|| panic!("{bug:?} was not found"));
+        let (seed, why) = failure
+            .unwrap_or_else(|| panic!("the simulation did not detect the deliberate bug {bug:?}"));
         println!("{bug:?} is found by seed {seed}: {why}");
     }
 }

@@ -39,7 +39,10 @@ impl InvariantChecker {
         if known == digest {
             return Ok(());
         }
-        Err(format!("member {member} has another state than others after entry {index}"))
+        Err(format!(
+            "after log entry {index}, the state of member {member} differs from the state of \
+             the other members"
+        ))
     }
 
     /// Prepares for a new group that replaces the old group at the log index `index`. Forgets the
@@ -61,7 +64,10 @@ impl InvariantChecker {
         if self.removed.contains(&member) {
             return Ok(());
         }
-        Err(format!("member {member} leaves, but nobody has removed it"))
+        Err(format!(
+            "member {member} stopped because it considers itself removed, but nobody has \
+             removed it"
+        ))
     }
 
     /// Checks that each term has at most one leader.
@@ -105,7 +111,10 @@ impl InvariantChecker {
         if known == candidate {
             return Ok(());
         }
-        Err(format!("member {from} votes for {known} and {candidate} in term {}", message.term))
+        Err(format!(
+            "member {from} voted for both member {known} and member {candidate} in term {}",
+            message.term
+        ))
     }
 }
 

@@ -126,12 +126,15 @@ pub(crate) fn verify_loaded_state(
     let count = machine.entries().len() as u64;
     if (count, machine.digest()) != (meta.count, meta.digest) {
         return Err(StateError::Damaged(format!(
-            "{count} entries do not match the {} that were saved",
+            "the {count} loaded entries do not match the count or digest of the {} entries that \
+             were saved",
             meta.count
         )));
     }
     if machine.entries().values().any(|entry| entry.modified > meta.revision) {
-        return Err(StateError::Damaged("an entry is newer than the state".into()));
+        return Err(StateError::Damaged(
+            "an entry has a newer revision than the saved state itself".into(),
+        ));
     }
     check_events(&unverified.events, meta.floor, meta.revision)?;
     let events = deduplicate_event_entries(unverified.events, machine.entries());
@@ -150,7 +153,7 @@ fn check_events(
     for (event, index, count) in events {
         if (event.revision, *index) != expected || index >= count {
             return Err(StateError::Damaged(format!(
-                "the history has a gap at revision {}",
+                "the watch history has a gap at revision {}",
                 expected.0
             )));
         }
@@ -161,7 +164,9 @@ fn check_events(
         };
     }
     if expected != (Revision(newest.0 + 1), 0) {
-        return Err(StateError::Damaged(format!("the history ends before revision {newest}")));
+        return Err(StateError::Damaged(format!(
+            "the watch history ends before revision {newest}"
+        )));
     }
     Ok(())
 }

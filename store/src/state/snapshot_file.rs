@@ -33,13 +33,13 @@ const RECEIVED_EXTENSION: &str = "received";
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum SnapshotError {
     /// The disk failed.
-    #[error("snapshot: {0}")]
+    #[error("cannot read or write the snapshot: {0}")]
     Io(#[from] std::io::Error),
     /// A record is damaged.
-    #[error("snapshot is damaged: {0}")]
+    #[error("the snapshot is damaged: {0}")]
     Record(#[from] WireError),
     /// The records do not match the header, or the file is truncated.
-    #[error("snapshot is damaged: {0}")]
+    #[error("the snapshot is damaged: {0}")]
     Damaged(&'static str),
 }
 
@@ -225,20 +225,20 @@ fn write_record(file: &mut impl Write, record: &[u8]) -> std::io::Result<u64> {
 
 pub(crate) fn read_record(file: &mut impl Read) -> Result<Vec<u8>, SnapshotError> {
     let to_snapshot_error = |error: std::io::Error| match error.kind() {
-        std::io::ErrorKind::UnexpectedEof => SnapshotError::Damaged("it ends too early"),
+        std::io::ErrorKind::UnexpectedEof => SnapshotError::Damaged("the file ends too early"),
         _ => SnapshotError::Io(error),
     };
     let mut len = [0; 4];
     file.read_exact(&mut len).map_err(to_snapshot_error)?;
     let len = u32::from_le_bytes(len);
     if len > MAX_RECORD_BYTES {
-        return Err(SnapshotError::Damaged("a record is impossibly long"));
+        return Err(SnapshotError::Damaged("a record is longer than the size limit"));
     }
     // Let the buffer grow as data is read, so that a wrong length cannot cause a large allocation.
     let mut record = Vec::new();
     file.take(u64::from(len)).read_to_end(&mut record)?;
     if record.len() < len as usize {
-        return Err(SnapshotError::Damaged("it ends too early"));
+        return Err(SnapshotError::Damaged("the file ends too early"));
     }
     Ok(record)
 }

@@ -94,7 +94,10 @@ impl TreeState {
 
     fn open(&self) -> Result<Db, StateError> {
         if self.is_abandoned.get() {
-            return Err(tree_io_error("opened", &"it failed earlier; a restart enables it again"));
+            return Err(tree_io_error(
+                "opened",
+                &"the tree was disabled after an earlier disk error; a restart enables it again",
+            ));
         }
         sled::Config::new()
             .path(&self.dir)
@@ -149,7 +152,7 @@ impl TreeState {
                 Err(TryLockError::Error(error)) => return Err(tree_io_error("closed", &error)),
             }
         }
-        Err(tree_io_error("closed", &"it stays in use"))
+        Err(tree_io_error("closed", &"its database file is still locked"))
     }
 
     fn read_state(&self, db: &Db) -> Result<UnverifiedState, StateError> {
@@ -164,7 +167,7 @@ impl TreeState {
             );
             if entry.key.as_bytes() != name {
                 return Err(StateError::Damaged(format!(
-                    "{} lies in the place of another key",
+                    "the entry {} is stored under a different key",
                     entry.key
                 )));
             }
@@ -220,7 +223,9 @@ impl StateStore for TreeState {
     fn load(&mut self) -> Result<UnverifiedState, StateError> {
         let marker = self.busy_marker_path();
         if marker.exists() {
-            return Err(StateError::Damaged("it was in use when the last run ended".into()));
+            return Err(StateError::Damaged(
+                "the tree was in use when the previous process exited".into(),
+            ));
         }
         if !self.dir.exists() {
             return Ok(UnverifiedState::default());

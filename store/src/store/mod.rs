@@ -207,7 +207,7 @@ impl Store {
     ) -> Result<(), PeerError> {
         match &self.inner.streams {
             Some(streams) => streams.accept(stream).await,
-            None => Err(PeerError::Greeting("this store has no peers".into())),
+            None => Err(PeerError::Greeting("this store is not configured to have peers".into())),
         }
     }
 

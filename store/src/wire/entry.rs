@@ -33,7 +33,7 @@ pub(crate) fn decode_draft(key: &str, bytes: &[u8], cipher: &Cipher) -> Result<D
     let bytes = reader.value(key, encrypted, cipher)?;
     reader.expect_end()?;
     if revision_at.is_some_and(|offset| offset as usize > bytes.len()) {
-        return Err(WireError::Invalid("revision hole outside the value"));
+        return Err(WireError::Invalid("the offset for the revision is outside the value"));
     }
     Ok(Draft { bytes, revision_at, encrypted })
 }
@@ -112,7 +112,7 @@ pub(crate) fn decode_event(bytes: &[u8], cipher: &Cipher) -> Result<(Event, u32,
     let previous = read_optional_entry()?;
     reader.expect_end()?;
     if entry.is_none() && previous.is_none() {
-        return Err(WireError::Invalid("an event without a before and an after"));
+        return Err(WireError::Invalid("the event has neither a previous nor a new value"));
     }
     Ok((Event { revision, entry, previous }, index, count))
 }

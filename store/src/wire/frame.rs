@@ -40,7 +40,9 @@ pub(crate) enum WireError {
     #[error("a record's checksum does not match")]
     Checksum,
     /// The frame has an unknown version, so a newer release of Skiff wrote it.
-    #[error("a record has version {0}, this program reads {VERSION}")]
+    #[error(
+        "a record has format version {0}, but this release of Skiff reads only version {VERSION}"
+    )]
     Version(u8),
     /// The frame's checksum is valid, but the frame contains an impossible value.
     #[error("a record is invalid ({0})")]
@@ -68,7 +70,7 @@ pub(crate) fn open_frame(kind: Kind, bytes: &[u8]) -> Result<Reader<'_>, WireErr
     }
     match content {
         [VERSION, actual_kind, body @ ..] if *actual_kind == kind as u8 => Ok(Reader(body)),
-        [VERSION, _, ..] => Err(WireError::Invalid("unexpected kind")),
+        [VERSION, _, ..] => Err(WireError::Invalid("unexpected kind of record")),
         [version, ..] => Err(WireError::Version(*version)),
         [] => Err(WireError::Length),
     }
@@ -160,7 +162,7 @@ impl<'a> Reader<'a> {
         match self.u8()? {
             0 => Ok(false),
             1 => Ok(true),
-            _ => Err(WireError::Invalid("a flag that is neither 0 nor 1")),
+            _ => Err(WireError::Invalid("a boolean is neither 0 nor 1")),
         }
     }
 
@@ -182,13 +184,13 @@ impl<'a> Reader<'a> {
     pub(crate) fn text(&mut self) -> Result<String, WireError> {
         std::str::from_utf8(self.bytes()?)
             .map(str::to_owned)
-            .map_err(|_| WireError::Invalid("text that is not UTF-8"))
+            .map_err(|_| WireError::Invalid("a text field is not valid UTF-8"))
     }
 
     pub(super) fn key(&mut self) -> Result<Key, WireError> {
         std::str::from_utf8(self.bytes()?)
             .map(Key::from)
-            .map_err(|_| WireError::Invalid("a key that is not UTF-8"))
+            .map_err(|_| WireError::Invalid("a key is not valid UTF-8"))
     }
 
     /// Reads the value of the entry `key`, and decrypts the value if `encrypted` is true.
@@ -222,7 +224,7 @@ mod tests {
         newer.extend_from_slice(&crc32fast::hash(&newer).to_le_bytes());
         assert_eq!(open(&newer), Err(WireError::Version(VERSION + 1)));
         let event = frame(Kind::Event, |_| {});
-        assert_eq!(open(&event), Err(WireError::Invalid("unexpected kind")));
+        assert_eq!(open(&event), Err(WireError::Invalid("unexpected kind of record")));
         assert_eq!(open(&[]), Err(WireError::Length));
     }
 }

@@ -105,7 +105,7 @@ pub(crate) fn decode_txn(bytes: &[u8], cipher: &Cipher) -> Result<Txn, WireError
             2 => Compare::Unchanged(reader.key()?, Revision(reader.u64()?)),
             3 => Compare::Present(reader.key()?),
             4 => Compare::Term(reader.u64()?),
-            _ => return Err(WireError::Invalid("unknown compare")),
+            _ => return Err(WireError::Invalid("a transaction has an unknown type of condition")),
         });
     }
     for _ in 0..reader.count()? {
@@ -117,12 +117,14 @@ pub(crate) fn decode_txn(bytes: &[u8], cipher: &Cipher) -> Result<Txn, WireError
                 let revision_at = Some(reader.u32()?).filter(|offset| *offset != u32::MAX);
                 let bytes = reader.value(&key, encrypted, cipher)?;
                 if revision_at.is_some_and(|offset| offset as usize > bytes.len()) {
-                    return Err(WireError::Invalid("revision hole outside the value"));
+                    return Err(WireError::Invalid(
+                        "the offset for the revision is outside the value",
+                    ));
                 }
                 Write::Put(key, Draft { bytes, revision_at, encrypted })
             }
             2 => Write::Delete(key),
-            _ => return Err(WireError::Invalid("unknown write")),
+            _ => return Err(WireError::Invalid("a transaction has an unknown type of write")),
         });
     }
     reader.expect_end()?;

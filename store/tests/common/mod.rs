@@ -85,9 +85,9 @@ impl EtcdServer {
         while std::net::TcpStream::connect(&self.endpoint).is_err() {
             if let Some(status) = self.process.try_wait().unwrap() {
                 let log = std::fs::read_to_string(self.dir.path().join("log")).unwrap();
-                panic!("etcd ended at its start with {status}:\n{log}");
+                panic!("etcd exited during its start with {status}:\n{log}");
             }
-            assert!(Instant::now() < deadline, "etcd does not listen");
+            assert!(Instant::now() < deadline, "etcd did not start listening within the timeout");
             std::thread::sleep(Duration::from_millis(10));
         }
     }

@@ -11,7 +11,11 @@ use skiff_test_needs::scaled;
 pub(crate) async fn wait_for_snapshot(store: &Store, index: u64) {
     let deadline = Instant::now() + scaled(Duration::from_secs(30));
     while store.stats().snapshot_index < index {
-        assert!(Instant::now() < deadline, "no snapshot at {index}: {:?}", store.stats());
+        assert!(
+            Instant::now() < deadline,
+            "no snapshot covered log index {index} within the timeout: {:?}",
+            store.stats()
+        );
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }

@@ -32,7 +32,10 @@ impl Effects for Outbox {
     }
 
     fn answer(&mut self, ticket: Ticket, result: Result<RequestOutcome, StoreError>) {
-        assert!(self.answers.insert(ticket, result).is_none(), "one answer each");
+        assert!(
+            self.answers.insert(ticket, result).is_none(),
+            "each request must get only one answer"
+        );
     }
 }
 
@@ -182,7 +185,7 @@ impl Cluster {
                 return leader;
             }
         }
-        panic!("no leader within six seconds");
+        panic!("no leader was elected within six simulated seconds");
     }
 
     pub(super) fn core(&self, id: u64) -> &Core<MemoryLog> {

@@ -21,7 +21,7 @@ fn a_member_joins_by_snapshot_and_becomes_a_voter() {
     cluster.deliver_all_messages();
     assert!(
         cluster.core(1).node.log().truncated_position().index > 1,
-        "the log alone is not enough"
+        "the log must be truncated, so that the new member needs a snapshot"
     );
     let add =
         Change::AddLearner { id: 0, contact: Contact { promote: true, ..contact_of_member(2) } };
@@ -198,7 +198,7 @@ fn a_removed_follower_stops() {
     let removed_id = if leader == 3 { 2 } else { 3 };
     cluster.request_membership_change(leader, Change::Remove { id: removed_id });
     cluster.run_ticks(20);
-    assert!(cluster.removed.contains(&removed_id), "it was not told");
+    assert!(cluster.removed.contains(&removed_id), "the follower was not told that it was removed");
 }
 
 /// Stops a member, and returns a function that starts the member again with the same log.
@@ -230,8 +230,15 @@ fn a_member_that_was_removed_while_down_is_told() {
 
         cluster.members.insert(removed_id, restart());
         cluster.run_ticks(3 * SECOND + 1);
-        assert!(cluster.removed.contains(&removed_id), "the {role} waits forever");
-        assert_eq!(cluster.core(leader).leadership.term, term, "the others are not disturbed");
+        assert!(
+            cluster.removed.contains(&removed_id),
+            "the {role} never learned that it was removed"
+        );
+        assert_eq!(
+            cluster.core(leader).leadership.term,
+            term,
+            "the removed member must not cause an election"
+        );
     }
 }
 

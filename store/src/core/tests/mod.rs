@@ -44,7 +44,10 @@ fn a_group_of_one_leads_at_once_after_a_crash() {
         cluster.run_ticks(1);
     }
     let members_with_address = cluster.core(1).members().clone();
-    assert_ne!(*members_with_address, initial_members, "it has published its address");
+    assert_ne!(
+        *members_with_address, initial_members,
+        "the member must have published its address"
+    );
     // The applied state was not saved before the crash, so the restarted member applies the change
     // of its address again.
     let applied = Applied { position: FIRST_POSITION, members: Arc::new(initial_members) };
@@ -85,16 +88,28 @@ fn no_write_is_lost_with_the_leader() {
     assert_eq!(
         cluster.committed_revision(other, waiting),
         Some(2),
-        "proposed again in the new term"
+        "the write must be proposed again in the new term"
     );
     cluster.run_ticks(10);
-    assert_eq!(cluster.core(first).leadership.leader, None, "it has stepped down");
-    assert_eq!(cluster.answer_to_request(first, lost), None, "the outcome is unknown");
+    assert_eq!(
+        cluster.core(first).leadership.leader,
+        None,
+        "the cut-off leader must have stepped down"
+    );
+    assert_eq!(
+        cluster.answer_to_request(first, lost),
+        None,
+        "the outcome of the cut-off leader's write must still be unknown"
+    );
 
     cluster.cut_off.clear();
     cluster.wait_for_leader();
     cluster.run_ticks(5);
-    assert_eq!(cluster.committed_revision(first, lost), Some(3), "late, but once");
+    assert_eq!(
+        cluster.committed_revision(first, lost),
+        Some(3),
+        "the write must be committed late, but only once"
+    );
     assert_eq!(cluster.answer_to_request(first, read), Some(&Ok(RequestOutcome::Readable)));
     cluster.assert_members_agree();
 }
@@ -141,9 +156,17 @@ fn a_forwarded_write_that_is_lost_is_sent_again() {
     assert_eq!(cluster.answer_to_request(other, lost), None);
     cluster.run_ticks(SECOND);
     assert_eq!(cluster.committed_revision(other, lost), Some(2));
-    assert_eq!(cluster.core(leader).leadership.term, term, "without an election");
+    assert_eq!(
+        cluster.core(leader).leadership.term,
+        term,
+        "the write must be committed without a new election"
+    );
     cluster.run_ticks(5 * SECOND);
-    assert_eq!(cluster.core(leader).machine.revision(), Revision(2), "once");
+    assert_eq!(
+        cluster.core(leader).machine.revision(),
+        Revision(2),
+        "the lost write must take effect only once"
+    );
     cluster.assert_members_agree();
 }
 
@@ -183,9 +206,17 @@ fn a_slow_write_is_sent_again_and_takes_effect_once() {
     // leader notices that nobody responds.
     let waiting = &mut cluster.members.get_mut(&other).unwrap().core;
     waiting.ticks += SECOND as u64;
-    assert_eq!(tick_without_responses(&mut cluster, 1), 1, "sent again");
+    assert_eq!(
+        tick_without_responses(&mut cluster, 1),
+        1,
+        "the follower must send the write again"
+    );
     assert_eq!(cluster.core(leader).leadership.term, term);
-    assert_eq!(cluster.core(leader).node.log().last_index(), forwarded, "not proposed again");
+    assert_eq!(
+        cluster.core(leader).node.log().last_index(),
+        forwarded,
+        "the leader must not propose the write again"
+    );
     cluster.run_ticks(5);
     assert_eq!(cluster.committed_revision(other, slow), Some(1));
     cluster.assert_members_agree();

@@ -75,7 +75,7 @@ impl SimulatedWorld {
         answer: Result<RequestOutcome, StoreError>,
     ) -> Result<(), String> {
         let Some(request) = self.pending_requests.remove(&(id, ticket)) else {
-            return Err(format!("member {id} answers ticket {ticket} twice"));
+            return Err(format!("member {id} answered the request with ticket {ticket} twice"));
         };
         let (caller, call) = match request {
             PendingRequest::Call { caller, call } => (caller, call),
@@ -114,7 +114,7 @@ impl SimulatedWorld {
             },
             Err(StoreError::Deposed { .. }) => Outcome::Deposed,
             Err(StoreError::Unavailable(_)) => Outcome::Unknown,
-            other => return Err(format!("call {call} is answered {other:?}")),
+            other => return Err(format!("call {call} received an unexpected answer: {other:?}")),
         };
         self.complete_call(caller, call, outcome);
         Ok(())

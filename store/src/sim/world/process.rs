@@ -144,7 +144,7 @@ impl SimulatedWorld {
         }
         let opened = member.disk.open(self.plan.history_bytes);
         let OpenedDisk { log, machine, applied, shared } =
-            opened.map_err(|why| format!("member {id} refuses its own disk: {why}"))?;
+            opened.map_err(|why| format!("member {id} cannot load its own disk: {why}"))?;
         let checkpointer =
             SimCheckpointer::new(member.disk.clone(), shared.clone(), self.plan.entries_per_save);
         let checked_revision = machine.revision().0;
@@ -163,7 +163,7 @@ impl SimulatedWorld {
             cipher: self.cipher.clone(),
             shared: shared.clone(),
         });
-        let core = core.map_err(|error| format!("member {id} does not start: {error}"))?;
+        let core = core.map_err(|error| format!("member {id} cannot start: {error}"))?;
         member.incarnation += 1;
         let mut addresses = AddressBook::default();
         addresses.set_member_id(id);
@@ -277,7 +277,7 @@ impl SimulatedWorld {
                 self.schedule_within(3_000, SimEvent::Restart { member: id });
                 Ok(())
             }
-            Err(other) => Err(format!("member {id} ends with {other}")),
+            Err(other) => Err(format!("member {id} stopped with an unexpected error: {other}")),
         }
     }
 

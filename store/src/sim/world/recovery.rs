@@ -28,7 +28,7 @@ impl SimulatedWorld {
             self.start_member(*id)?;
         }
         let deadline = self.now + RECOVERY_TIMEOUT_MS * self.plan.timeout_factor();
-        let mut why = String::from("no attempt was made");
+        let mut why = String::from("the leader was never checked");
         while self.now < deadline {
             self.run_until(self.now + 500)?;
             match self.check_all_follow_one_leader() {
@@ -36,13 +36,19 @@ impl SimulatedWorld {
                 Err(reason) => why = reason,
             }
         }
-        Err(format!("the group does not recover: {why}\n{}", self.describe_members_and_requests()))
+        Err(format!(
+            "the group did not recover after the faults: {why}\n{}",
+            self.describe_members_and_requests()
+        ))
     }
 
     /// Describes each member and each pending request in one line, for failure messages.
     fn describe_members_and_requests(&self) -> String {
         let describe_member = |(id, member): (&u64, &Member)| match &member.process {
-            None => format!("member {id}: no process, ended: {}\n", member.is_permanently_stopped),
+            None => format!(
+                "member {id}: not running, permanently stopped: {}\n",
+                member.is_permanently_stopped
+            ),
             Some(process) => {
                 let view = process.shared.view.read();
                 let leadership = *process.shared.leadership_tx.borrow();
@@ -58,7 +64,9 @@ impl SimulatedWorld {
                     let operation = self.history.operation(*call);
                     format!("call {call} waits at member {member}: {operation:?}\n")
                 }
-                PendingRequest::Membership => format!("a change waits at member {member}\n"),
+                PendingRequest::Membership => {
+                    format!("a membership change waits at member {member}\n")
+                }
             };
         let request_lines = self.pending_requests.iter().map(describe_request);
         self.members.iter().map(describe_member).chain(request_lines).collect()
@@ -74,12 +82,14 @@ impl SimulatedWorld {
             .filter(|(_, process)| process.shared.leadership_tx.borrow().is_leader)
             .collect();
         let [(leader, process)] = leaders[..] else {
-            return Err(format!("{} members lead", leaders.len()));
+            return Err(format!("the group has {} leaders instead of one", leaders.len()));
         };
         let members = process.shared.view.read().applied.members.clone();
         for (id, other) in running_members().filter(|(id, _)| members.contains(*id)) {
             if other.shared.leadership_tx.borrow().leader != Some(leader) {
-                return Err(format!("member {id} does not follow {leader}"));
+                return Err(format!(
+                    "member {id} does not follow the leader, which is member {leader}"
+                ));
             }
         }
         Ok(())
@@ -97,7 +107,7 @@ impl SimulatedWorld {
         while old_requests.iter().any(|ticket| self.pending_requests.contains_key(ticket)) {
             if self.now > deadline {
                 return Err(format!(
-                    "a call is never answered\n{}",
+                    "a request from the phase with faults was never answered\n{}",
                     self.describe_members_and_requests()
                 ));
             }
@@ -108,7 +118,7 @@ impl SimulatedWorld {
         self.run_until(self.now + 5_000 * self.plan.timeout_factor())?;
         if self.history.acknowledged() == before {
             return Err(format!(
-                "the mended group takes no writes\n{}",
+                "the recovered group accepts no writes\n{}",
                 self.describe_members_and_requests()
             ));
         }
@@ -117,7 +127,7 @@ impl SimulatedWorld {
         self.run_until(self.now + 6_000 * self.plan.timeout_factor())?;
         let newest = self.history.newest();
         let Some(leader) = self.leader_process() else {
-            return Err("the mended group has lost its leader again".into());
+            return Err("the recovered group has lost its leader again".into());
         };
         let (members, position, digest) = {
             let view = leader.shared.view.read();
@@ -132,23 +142,30 @@ impl SimulatedWorld {
                 let knows_remaining_member =
                     view.applied.members.ids().iter().any(|id| members.contains(*id));
                 if knows_remaining_member {
-                    return Err(format!("member {id} was removed and is not told"));
+                    return Err(format!(
+                        "member {id} was removed, but it was never told and is still running"
+                    ));
                 }
                 continue;
             }
             let recorded = members.contacts.get(id).map(|contact| &contact.address);
             if recorded != Some(&member.address) {
-                return Err(format!("member {id} is at {}, not at {recorded:?}", member.address));
+                return Err(format!(
+                    "member {id} has the address {}, but the group has recorded {recorded:?}",
+                    member.address
+                ));
             }
             if (view.applied.position, view.digest) != (position, digest) {
                 return Err(format!(
-                    "member {id} is at {:?}, the leader at {position:?}",
+                    "the state of member {id} at position {:?} differs from the leader's state \
+                     at position {position:?}",
                     view.applied.position
                 ));
             }
             if view.snapshot.revision().0 != newest {
                 return Err(format!(
-                    "member {id} ends at revision {}, {newest} was published",
+                    "member {id} has only reached revision {}, but revision {newest} was \
+                     published",
                     view.snapshot.revision()
                 ));
             }
