@@ -9,17 +9,17 @@ use std::path::Path;
 
 fn main() -> std::io::Result<()> {
     let mut hasher = DefaultHasher::new();
-    hash_in(Path::new("src"), &mut hasher)?;
+    hash_files_recursively(Path::new("src"), &mut hasher)?;
     // The descriptions of the types come from a dependency.
     let lock = Path::new("../Cargo.lock");
     if lock.exists() {
-        hash_in(lock, &mut hasher)?;
+        hash_files_recursively(lock, &mut hasher)?;
     }
     println!("cargo::rustc-env=SKIFF_API_SOURCES={:016x}", hasher.finish());
     Ok(())
 }
 
-fn hash_in(path: &Path, hasher: &mut DefaultHasher) -> std::io::Result<()> {
+fn hash_files_recursively(path: &Path, hasher: &mut DefaultHasher) -> std::io::Result<()> {
     println!("cargo::rerun-if-changed={}", path.display());
     if !path.is_dir() {
         std::fs::read(path)?.hash(hasher);
@@ -28,5 +28,5 @@ fn hash_in(path: &Path, hasher: &mut DefaultHasher) -> std::io::Result<()> {
     let entries = std::fs::read_dir(path)?.map(|entry| entry.map(|entry| entry.path()));
     let mut entries = entries.collect::<Result<Vec<_>, _>>()?;
     entries.sort();
-    entries.iter().try_for_each(|entry| hash_in(entry, hasher))
+    entries.iter().try_for_each(|entry| hash_files_recursively(entry, hasher))
 }

@@ -25,7 +25,7 @@ pub trait Transition: Condition {
 
 /// The condition of this type.
 pub fn find<'a, C: Condition>(all: impl IntoIterator<Item = &'a C>, type_: &str) -> Option<&'a C> {
-    all.into_iter().find(|one| one.type_() == type_)
+    all.into_iter().find(|condition| condition.type_() == type_)
 }
 
 /// Whether the condition of this type has this status.
@@ -34,7 +34,7 @@ pub fn has<'a, C: Condition + 'a>(
     type_: &str,
     status: &str,
 ) -> bool {
-    all.into_iter().any(|one| one.type_() == type_ && one.status() == status)
+    all.into_iter().any(|condition| condition.type_() == type_ && condition.status() == status)
 }
 
 /// Whether the condition of this type is true.
@@ -88,7 +88,7 @@ pub fn set_last<C: Transition>(all: &mut Vec<C>, new: C) {
 
 /// Removes the condition of this type.
 pub fn remove<C: Condition>(all: &mut Vec<C>, type_: &str) {
-    all.retain(|one| one.type_() != type_);
+    all.retain(|condition| condition.type_() != type_);
 }
 
 macro_rules! typed {
@@ -140,13 +140,15 @@ impl Condition for Value {
 
 impl Transition for Value {
     fn keep_time(&mut self, old: &Self) {
-        if let (Some(new), time @ Self::String(_)) = (self.as_object_mut(), &old[TIME]) {
-            new.insert(TIME.to_owned(), time.clone());
+        if let (Some(new), time @ Self::String(_)) =
+            (self.as_object_mut(), &old[TRANSITION_TIME_FIELD])
+        {
+            new.insert(TRANSITION_TIME_FIELD.to_owned(), time.clone());
         }
     }
 }
 
-const TIME: &str = "lastTransitionTime";
+const TRANSITION_TIME_FIELD: &str = "lastTransitionTime";
 
 #[cfg(test)]
 mod tests {
@@ -156,7 +158,8 @@ mod tests {
 
     #[test]
     fn only_a_new_status_moves_the_transition_time() {
-        let ready = |status, time| json!({"type": "Ready", "status": status, TIME: time});
+        let ready =
+            |status, time| json!({"type": "Ready", "status": status, TRANSITION_TIME_FIELD: time});
         let other = json!({"type": "Other"});
         let mut all = vec![ready("True", "first"), other.clone()];
         set(&mut all, ready("True", "second"));

@@ -8,7 +8,7 @@ use sha2::{Digest, Sha256};
 /// Annotation of a node that leaves attaching to the controller.
 pub const CONTROLLER_ATTACHES: &str = "volumes.kubernetes.io/controller-managed-attach-detach";
 
-const PREFIX: &str = "kubernetes.io/csi/";
+const UNIQUE_NAME_PREFIX: &str = "kubernetes.io/csi/";
 
 /// The driver and handle of a CSI volume.
 pub fn source(volume: &PersistentVolume) -> Option<&CSIPersistentVolumeSource> {
@@ -17,12 +17,12 @@ pub fn source(volume: &PersistentVolume) -> Option<&CSIPersistentVolumeSource> {
 
 /// The name of a volume in a Node's `volumesInUse` and `volumesAttached`.
 pub fn unique_name(driver: &str, handle: &str) -> String {
-    format!("{PREFIX}{driver}^{handle}")
+    format!("{UNIQUE_NAME_PREFIX}{driver}^{handle}")
 }
 
 /// The driver and the handle in a [`unique_name`].
 pub fn split_unique_name(name: &str) -> Option<(&str, &str)> {
-    name.strip_prefix(PREFIX)?.split_once('^')
+    name.strip_prefix(UNIQUE_NAME_PREFIX)?.split_once('^')
 }
 
 /// The name of the VolumeAttachment of a volume on a node.

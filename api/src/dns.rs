@@ -62,25 +62,25 @@ impl Settings {
                 let before_comment = text.split('#').next().unwrap_or_default();
                 let words = Vec::from_iter(before_comment.split_whitespace());
                 let mistake = |why| Mistake { key: key.to_owned(), line, why };
-                settings.add(key, &words).map_err(mistake)?;
+                settings.add_line(key, &words).map_err(mistake)?;
             }
         }
         Ok(settings)
     }
 
     /// Adds the words of one line.
-    fn add(&mut self, key: &str, words: &[&str]) -> Result<(), LineError> {
+    fn add_line(&mut self, key: &str, words: &[&str]) -> Result<(), LineError> {
         match (key, words) {
             (_, []) => {}
             ("hosts", [address, names @ ..]) if !names.is_empty() => {
                 let address =
                     address.parse().map_err(|_| LineError::Address((*address).to_owned()))?;
                 for host in names {
-                    self.hosts.push((name(host, "*.")?, address));
+                    self.hosts.push((parse_domain_name(host, "*.")?, address));
                 }
             }
             ("stubZones", [zone, servers @ ..]) if !servers.is_empty() => {
-                let zone = if *zone == "." { String::new() } else { name(zone, "")? };
+                let zone = if *zone == "." { String::new() } else { parse_domain_name(zone, "")? };
                 for server in servers {
                     let address =
                         server.parse().or(server.parse().map(|ip| SocketAddr::new(ip, 53)));
@@ -98,35 +98,45 @@ impl Settings {
     /// The addresses of a name, or else those of a wildcard. That stands for one label, or else
     /// it would capture every name to which a pod appends its search domain.
     pub fn addresses(&self, name: &str) -> Vec<IpAddr> {
-        let wildcard = zones_of(name).nth(1).map(|zone| format!("*.{zone}"));
-        first_listed(&self.hosts, [name.to_owned()].into_iter().chain(wildcard))
+        let wildcard = name_and_parent_zones(name).nth(1).map(|zone| format!("*.{zone}"));
+        values_of_first_listed_name(&self.hosts, [name.to_owned()].into_iter().chain(wildcard))
     }
 
     /// The name servers of the smallest stub zone that has a name.
     pub fn servers(&self, name: &str) -> Vec<SocketAddr> {
-        first_listed(&self.stub_zones, zones_of(name).map(str::to_owned))
+        values_of_first_listed_name(
+            &self.stub_zones,
+            name_and_parent_zones(name).map(str::to_owned),
+        )
     }
 }
 
 /// The values of the first of `names` that `list` has.
-fn first_listed<T: Copy>(list: &[(String, T)], names: impl Iterator<Item = String>) -> Vec<T> {
-    let values = |name| list.iter().filter(|one| one.0 == name).map(|one| one.1).collect();
-    names.map(values).find(|values: &Vec<T>| !values.is_empty()).unwrap_or_default()
+fn values_of_first_listed_name<T: Copy>(
+    list: &[(String, T)],
+    names: impl Iterator<Item = String>,
+) -> Vec<T> {
+    let values_of = |name: String| -> Vec<T> {
+        let matching = list.iter().filter(|(listed_name, _)| *listed_name == name);
+        matching.map(|(_, value)| *value).collect()
+    };
+    names.map(values_of).find(|values| !values.is_empty()).unwrap_or_default()
 }
 
 /// A name and the zones above it, up to the root.
-fn zones_of(name: &str) -> impl Iterator<Item = &str> {
+fn name_and_parent_zones(name: &str) -> impl Iterator<Item = &str> {
     std::iter::successors(Some(name), |name| Some(name.split_once('.')?.1)).chain([""])
 }
 
 /// Reads a domain name that may have the `prefix`. Hosts files often have underscores.
-fn name(text: &str, prefix: &str) -> Result<String, LineError> {
+fn parse_domain_name(text: &str, prefix: &str) -> Result<String, LineError> {
     let name = text.trim_end_matches('.').to_ascii_lowercase();
     let labels = name.strip_prefix(prefix).unwrap_or(&name).replace('_', "x");
-    match dns1123_subdomain(&labels).is_empty() && labels.parse::<IpAddr>().is_err() {
-        true => Ok(name),
-        false => Err(LineError::Name(text.to_owned())),
+    let is_valid = dns1123_subdomain(&labels).is_empty() && labels.parse::<IpAddr>().is_err();
+    if !is_valid {
+        return Err(LineError::Name(text.to_owned()));
     }
+    Ok(name)
 }
 
 #[cfg(test)]

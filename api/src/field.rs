@@ -17,11 +17,11 @@ pub const IMMUTABLE: &str = "field is immutable";
 #[derive(Clone, Copy)]
 pub struct Path<'a> {
     parent: Option<&'a Path<'a>>,
-    step: Step<'a>,
+    step: PathStep<'a>,
 }
 
 #[derive(Clone, Copy)]
-enum Step<'a> {
+enum PathStep<'a> {
     Field(&'a str),
     Index(usize),
     Key(&'a str),
@@ -30,22 +30,22 @@ enum Step<'a> {
 impl<'a> Path<'a> {
     /// The path of a top-level field. Dots reach deeper: `spec.template`.
     pub const fn root(field: &'a str) -> Self {
-        Path { parent: None, step: Step::Field(field) }
+        Path { parent: None, step: PathStep::Field(field) }
     }
 
     /// The path of a field of this one. Dots reach deeper.
     pub const fn child(&'a self, field: &'a str) -> Path<'a> {
-        Path { parent: Some(self), step: Step::Field(field) }
+        Path { parent: Some(self), step: PathStep::Field(field) }
     }
 
     /// The path of an element of a list.
     pub const fn index(&'a self, index: usize) -> Path<'a> {
-        Path { parent: Some(self), step: Step::Index(index) }
+        Path { parent: Some(self), step: PathStep::Index(index) }
     }
 
     /// The path of an entry of a map.
     pub const fn key(&'a self, key: &'a str) -> Path<'a> {
-        Path { parent: Some(self), step: Step::Key(key) }
+        Path { parent: Some(self), step: PathStep::Key(key) }
     }
 }
 
@@ -55,10 +55,10 @@ impl fmt::Display for Path<'_> {
             write!(f, "{parent}")?;
         }
         match self.step {
-            Step::Field(field) if self.parent.is_some() => write!(f, ".{field}"),
-            Step::Field(field) => f.write_str(field),
-            Step::Index(index) => write!(f, "[{index}]"),
-            Step::Key(key) => write!(f, "[{key}]"),
+            PathStep::Field(field) if self.parent.is_some() => write!(f, ".{field}"),
+            PathStep::Field(field) => f.write_str(field),
+            PathStep::Index(index) => write!(f, "[{index}]"),
+            PathStep::Key(key) => write!(f, "[{key}]"),
         }
     }
 }

@@ -52,17 +52,17 @@ pub struct Indexes(Vec<(i32, i32)>);
 impl Indexes {
     /// Reads the indexes below `end`. Unreadable parts are left out.
     pub fn parse(text: &str, end: i32) -> Self {
-        let read = |part: &str| {
+        let parse_range = |part: &str| {
             let (first, last) = part.split_once('-').unwrap_or((part, part));
             let first = first.trim().parse::<i32>().ok()?;
             let last = last.trim().parse().ok()?;
             let last = end.saturating_sub(1).min(last);
             (first >= 0 && first <= last).then_some((first, last))
         };
-        Self::of(text.split(',').filter_map(read).collect())
+        Self::from_ranges(text.split(',').filter_map(parse_range).collect())
     }
 
-    fn of(mut ranges: Vec<(i32, i32)>) -> Self {
+    fn from_ranges(mut ranges: Vec<(i32, i32)>) -> Self {
         ranges.sort_unstable();
         let mut merged: Vec<(i32, i32)> = Vec::with_capacity(ranges.len());
         for (first, last) in ranges {
@@ -77,12 +77,12 @@ impl Indexes {
     /// The set with more indexes.
     pub fn with(&self, more: impl IntoIterator<Item = i32>) -> Self {
         let more = more.into_iter().map(|index| (index, index));
-        Self::of(self.0.iter().copied().chain(more).collect())
+        Self::from_ranges(self.0.iter().copied().chain(more).collect())
     }
 
     /// The indexes of either set.
     pub fn union(&self, other: &Self) -> Self {
-        Self::of(self.0.iter().chain(&other.0).copied().collect())
+        Self::from_ranges(self.0.iter().chain(&other.0).copied().collect())
     }
 
     /// Whether the set holds `index`.
@@ -93,34 +93,35 @@ impl Indexes {
 
     /// Number of indexes.
     pub fn count(&self) -> i32 {
-        total(&self.0)
+        count_indexes_in_ranges(&self.0)
     }
 
     /// Number of indexes in both sets.
     pub fn count_shared(&self, other: &Self) -> i32 {
-        total(&self.shared(other))
+        count_indexes_in_ranges(&self.overlapping_ranges(other))
     }
 
     /// The lowest index in both sets.
     pub fn first_shared(&self, other: &Self) -> Option<i32> {
-        self.shared(other).first().map(|(first, _)| *first)
+        self.overlapping_ranges(other).first().map(|(first, _)| *first)
     }
 
-    fn shared(&self, other: &Self) -> Vec<(i32, i32)> {
-        let mut own = self.0.iter().peekable();
-        let mut others = other.0.iter().peekable();
+    fn overlapping_ranges(&self, other: &Self) -> Vec<(i32, i32)> {
+        let mut left_ranges = self.0.iter().peekable();
+        let mut right_ranges = other.0.iter().peekable();
         let mut shared = Vec::new();
-        while let (Some(one), Some(two)) = (own.peek(), others.peek()) {
-            let first = one.0.max(two.0);
-            let last = one.1.min(two.1);
+        while let (Some(left), Some(right)) = (left_ranges.peek(), right_ranges.peek()) {
+            let first = left.0.max(right.0);
+            let last = left.1.min(right.1);
             if first <= last {
                 shared.push((first, last));
             }
-            if one.1 <= two.1 {
-                own.next()
+            // Move past the range that ends first, because it cannot overlap any later range.
+            if left.1 <= right.1 {
+                left_ranges.next();
             } else {
-                others.next()
-            };
+                right_ranges.next();
+            }
         }
         shared
     }
@@ -134,7 +135,7 @@ impl Indexes {
     }
 }
 
-fn total(ranges: &[(i32, i32)]) -> i32 {
+fn count_indexes_in_ranges(ranges: &[(i32, i32)]) -> i32 {
     let sizes = ranges.iter().map(|(first, last)| i64::from(*last) - i64::from(*first) + 1);
     i32::try_from(sizes.sum::<i64>()).unwrap_or(i32::MAX)
 }

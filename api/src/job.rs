@@ -4,8 +4,10 @@ use k8s_openapi::api::batch::v1::{Job, JobCondition, JobStatus};
 
 /// The condition that reports the end of a job with this status.
 pub fn end(status: &JobStatus) -> Option<&JobCondition> {
-    let mut all = status.conditions.iter().flatten();
-    all.find(|one| matches!(one.type_.as_str(), "Complete" | "Failed") && one.status == "True")
+    let mut conditions = status.conditions.iter().flatten();
+    conditions.find(|condition| {
+        matches!(condition.type_.as_str(), "Complete" | "Failed") && condition.status == "True"
+    })
 }
 
 /// The condition that reports how the job ended; `None` while it runs.

@@ -24,7 +24,7 @@ pub const RESERVED: &str = "skiff.dev/load-balancer-ports";
 /// Suffix of a frontend in that annotation which the node could not reserve.
 pub const UNAVAILABLE: &str = " unavailable";
 
-const EXCLUDE: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
+const EXCLUDE_NODE_LABEL: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
 
 /// Address, port and protocol at which clients reach a Service.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -72,7 +72,12 @@ pub fn requested(service: &Service) -> Option<IpAddr> {
 pub fn accepts(service: &Service, address: IpAddr) -> bool {
     let family = if address.is_ipv4() { "IPv4" } else { "IPv6" };
     let families = service.spec.as_ref().and_then(|spec| spec.ip_families.as_ref());
-    families.map_or(address.is_ipv4(), |families| families.iter().any(|one| one == family))
+    let has_family = match families {
+        Some(families) => families.iter().any(|listed| listed == family),
+        None => address.is_ipv4(),
+    };
+    // A requested address restricts only the addresses of the same IP family.
+    has_family
         && requested(service).is_none_or(|ip| ip == address || ip.is_ipv4() != address.is_ipv4())
 }
 
@@ -83,16 +88,21 @@ pub fn is_local(service: &Service) -> bool {
 
 /// Whether a label excludes the node from load balancers.
 pub fn is_excluded(node: &Node) -> bool {
-    node.metadata.labels.as_ref().is_some_and(|labels| labels.contains_key(EXCLUDE))
+    node.metadata.labels.as_ref().is_some_and(|labels| labels.contains_key(EXCLUDE_NODE_LABEL))
 }
 
 /// The node's InternalIPs.
 pub fn node_addresses(node: &Node) -> Vec<IpAddr> {
-    let all = node.status.iter().flat_map(|status| status.addresses.iter().flatten());
-    all.filter(|one| one.type_ == "InternalIP").filter_map(|one| one.address.parse().ok()).collect()
+    let entries = node.status.iter().flat_map(|status| status.addresses.iter().flatten());
+    let internal = entries.filter(|entry| entry.type_ == "InternalIP");
+    internal.filter_map(|entry| entry.address.parse().ok()).collect()
 }
 
 /// The node's annotation [`RESERVED`]; empty without one.
 pub fn reserved(node: &Node) -> &str {
-    node.metadata.annotations.as_ref().and_then(|all| all.get(RESERVED)).map_or("", String::as_str)
+    node.metadata
+        .annotations
+        .as_ref()
+        .and_then(|annotations| annotations.get(RESERVED))
+        .map_or("", String::as_str)
 }

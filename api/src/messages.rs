@@ -213,8 +213,9 @@ pub fn port_unavailable(port: u16, nodes: &[impl AsRef<str>]) -> String {
 
 /// Reads the nodes of [`port_unavailable`].
 pub fn nodes_without_port(message: &str) -> impl Iterator<Item = &str> {
-    let place = message.split_once(" is not available").and_then(|it| it.0.split_once(" of "));
-    place.into_iter().flat_map(|(_, nodes)| nodes.split(", "))
+    let port_and_nodes =
+        message.split_once(" is not available").and_then(|parts| parts.0.split_once(" of "));
+    port_and_nodes.into_iter().flat_map(|(_, nodes)| nodes.split(", "))
 }
 
 #[cfg(test)]

@@ -33,7 +33,7 @@ impl NodeView<'_> {
     pub fn suits(self, pod: &PodSpec) -> bool {
         let selected = (pod.node_selector.iter().flatten())
             .all(|(key, value)| self.labels.get(key) == Some(value));
-        selected && required_affinity(pod).is_none_or(|required| self.matches(required))
+        selected && required_node_affinity(pod).is_none_or(|required| self.matches(required))
     }
 
     /// Whether any term of the selector matches: they are alternatives.
@@ -50,30 +50,30 @@ impl NodeView<'_> {
         }
         let label = |key: &str| self.labels.get(key).map(String::as_str);
         let field = |key: &str| (key == NODE_NAME_FIELD).then_some(self.name);
-        expressions.iter().all(|wanted| meets(wanted, label(&wanted.key)))
-            && fields.iter().all(|wanted| meets(wanted, field(&wanted.key)))
+        expressions.iter().all(|wanted| meets_requirement(wanted, label(&wanted.key)))
+            && fields.iter().all(|wanted| meets_requirement(wanted, field(&wanted.key)))
     }
 }
 
-fn required_affinity(pod: &PodSpec) -> Option<&NodeSelector> {
+fn required_node_affinity(pod: &PodSpec) -> Option<&NodeSelector> {
     let affinity = pod.affinity.as_ref()?.node_affinity.as_ref()?;
     affinity.required_during_scheduling_ignored_during_execution.as_ref()
 }
 
-fn meets(wanted: &NodeSelectorRequirement, value: Option<&str>) -> bool {
+fn meets_requirement(wanted: &NodeSelectorRequirement, value: Option<&str>) -> bool {
     let values = wanted.values.as_deref().unwrap_or_default();
-    let listed = |value: &str| values.iter().any(|known| known == value);
-    let numbers = || {
+    let is_listed = |value: &str| values.iter().any(|known| known == value);
+    let number_and_bound = || {
         let number = value?.parse::<i64>().ok()?;
         Some((number, values.first()?.parse::<i64>().ok()?))
     };
     match wanted.operator.as_str() {
-        "In" => value.is_some_and(listed),
-        "NotIn" => !value.is_some_and(listed),
+        "In" => value.is_some_and(is_listed),
+        "NotIn" => !value.is_some_and(is_listed),
         "Exists" => value.is_some(),
         "DoesNotExist" => value.is_none(),
-        "Gt" => numbers().is_some_and(|(number, bound)| number > bound),
-        "Lt" => numbers().is_some_and(|(number, bound)| number < bound),
+        "Gt" => number_and_bound().is_some_and(|(number, bound)| number > bound),
+        "Lt" => number_and_bound().is_some_and(|(number, bound)| number < bound),
         // Validation accepts no other operator; an unknown one matches nothing.
         _ => false,
     }
@@ -97,7 +97,10 @@ pub fn is_tolerated(tolerations: &[Toleration], taint: &Taint) -> bool {
 pub fn tolerates(toleration: &Toleration, taint: &Taint) -> bool {
     let key = text(&toleration.key);
     let effect = text(&toleration.effect);
-    if !effect.is_empty() && effect != taint.effect || !key.is_empty() && key != taint.key {
+    // An empty effect or key in a toleration matches every effect or key.
+    let effect_differs = !effect.is_empty() && effect != taint.effect;
+    let key_differs = !key.is_empty() && key != taint.key;
+    if effect_differs || key_differs {
         return false;
     }
     match toleration.operator.as_deref() {
@@ -127,14 +130,14 @@ impl<'a> HostPorts<'a> {
     /// Whether the other pod requests one of them too: the same number and
     /// protocol on the same address, or on all addresses for either.
     pub fn clash_with(&self, other: &PodSpec) -> bool {
-        let everywhere = |ip: &str| matches!(ip, "" | "0.0.0.0" | "::");
-        let clash = |taken: &(i32, &str, &str)| {
-            self.0.iter().any(|port| {
-                (port.0, port.1) == (taken.0, taken.1)
-                    && (port.2 == taken.2 || everywhere(port.2) || everywhere(taken.2))
+        let is_wildcard = |ip: &str| matches!(ip, "" | "0.0.0.0" | "::");
+        let conflicts = |&(other_number, other_protocol, other_ip): &(i32, &str, &str)| {
+            self.0.iter().any(|&(number, protocol, ip)| {
+                let same_port = number == other_number && protocol == other_protocol;
+                same_port && (ip == other_ip || is_wildcard(ip) || is_wildcard(other_ip))
             })
         };
-        !self.0.is_empty() && host_ports(other).iter().any(clash)
+        !self.0.is_empty() && host_ports(other).iter().any(conflicts)
     }
 }
 
@@ -165,13 +168,13 @@ mod tests {
 
     use super::*;
 
-    fn read<T: serde::de::DeserializeOwned>(value: Value) -> T {
+    fn from_json<T: serde::de::DeserializeOwned>(value: Value) -> T {
         serde_json::from_value(value).unwrap()
     }
 
     #[test]
     fn nodes_are_selected_by_labels_and_name() {
-        let labels: BTreeMap<String, String> = read(json!({"disk": "ssd", "cores": "8"}));
+        let labels: BTreeMap<String, String> = from_json(json!({"disk": "ssd", "cores": "8"}));
         let node = NodeView { name: "n1", labels: &labels };
         let required = |terms: Value| {
             json!({"containers": [], "affinity": {"nodeAffinity": {
@@ -219,13 +222,13 @@ mod tests {
             ),
         ];
         for (name, spec, expected) in cases {
-            assert_eq!(node.suits(&read(spec)), expected, "{name}");
+            assert_eq!(node.suits(&from_json(spec)), expected, "{name}");
         }
     }
 
     #[test]
     fn tolerations_cover_taints() {
-        let taint: Taint = read(json!({"key": "gpu", "value": "yes", "effect": "NoSchedule"}));
+        let taint: Taint = from_json(json!({"key": "gpu", "value": "yes", "effect": "NoSchedule"}));
         let cases = [
             ("all of it", json!({"key": "gpu", "value": "yes", "effect": "NoSchedule"}), true),
             ("every effect", json!({"key": "gpu", "operator": "Equal", "value": "yes"}), true),
@@ -238,13 +241,16 @@ mod tests {
             ("an unknown operator", json!({"key": "gpu", "operator": "Gt", "value": "yes"}), false),
         ];
         for (name, toleration, expected) in cases {
-            assert_eq!(tolerates(&read(toleration), &taint), expected, "{name}");
+            assert_eq!(tolerates(&from_json(toleration), &taint), expected, "{name}");
         }
         let every = |_: &str| true;
         let taints = [taint];
         assert_eq!(untolerated(&[], &taints, every), Some(&taints[0]));
         assert_eq!(untolerated(&[], &taints, |effect| effect != "NoSchedule"), None);
-        let gpu = [read(json!({"key": "disk"})), read(json!({"key": "gpu", "operator": "Exists"}))];
+        let gpu = [
+            from_json(json!({"key": "disk"})),
+            from_json(json!({"key": "gpu", "operator": "Exists"})),
+        ];
         assert_eq!(untolerated(&gpu, &taints, every), None);
     }
 
@@ -253,13 +259,13 @@ mod tests {
         let wants = |port: i32, protocol: &str, ip: &str| -> PodSpec {
             let port =
                 json!({"containerPort": 1, "hostPort": port, "protocol": protocol, "hostIP": ip});
-            read(json!({"containers": [{"name": "a", "ports": [port]}]}))
+            from_json(json!({"containers": [{"name": "a", "ports": [port]}]}))
         };
-        let sidecar: PodSpec = read(json!({"containers": [], "initContainers": [
+        let sidecar: PodSpec = from_json(json!({"containers": [], "initContainers": [
             {"name": "s", "restartPolicy": "Always", "ports": [{"containerPort": 1, "hostPort": 80}]},
             {"name": "i", "ports": [{"containerPort": 1, "hostPort": 443}]},
         ]}));
-        let own = wants(80, "TCP", "127.0.0.1");
+        let pod = wants(80, "TCP", "127.0.0.1");
         let cases = [
             ("the same", wants(80, "TCP", "127.0.0.1"), true),
             ("another port", wants(81, "TCP", "127.0.0.1"), false),
@@ -270,11 +276,11 @@ mod tests {
             ("a sidecar's", sidecar.clone(), true),
         ];
         for (name, other, expected) in cases {
-            assert_eq!(HostPorts::of(&own).clash_with(&other), expected, "{name}");
-            let back = HostPorts::of(&other).clash_with(&own);
+            assert_eq!(HostPorts::of(&pod).clash_with(&other), expected, "{name}");
+            let back = HostPorts::of(&other).clash_with(&pod);
             assert_eq!(back, expected, "{name}, the other way round");
         }
-        let own = wants(443, "TCP", "");
-        assert!(!HostPorts::of(&own).clash_with(&sidecar), "an init container has ended");
+        let pod = wants(443, "TCP", "");
+        assert!(!HostPorts::of(&pod).clash_with(&sidecar), "an init container has ended");
     }
 }

@@ -40,11 +40,11 @@ pub enum ParseError {
     Suffix,
 }
 
-const NANOS: i128 = 1_000_000_000;
-const MAX_NANOS: i128 = (i64::MAX as i128) * NANOS;
+const NANOS_PER_UNIT: i128 = 1_000_000_000;
+const MAX_NANOS: i128 = (i64::MAX as i128) * NANOS_PER_UNIT;
 
 /// Decimal suffixes by their power of ten.
-const DECIMAL: [(&str, i32); 10] = [
+const DECIMAL_SUFFIXES: [(&str, i32); 10] = [
     ("n", -9),
     ("u", -6),
     ("m", -3),
@@ -58,7 +58,7 @@ const DECIMAL: [(&str, i32); 10] = [
 ];
 
 /// Binary suffixes by their power of two.
-const BINARY: [(&str, u32); 6] =
+const BINARY_SUFFIXES: [(&str, u32); 6] =
     [("Ki", 10), ("Mi", 20), ("Gi", 30), ("Ti", 40), ("Pi", 50), ("Ei", 60)];
 
 impl Quantity {
@@ -67,22 +67,22 @@ impl Quantity {
 
     /// A whole number, written with decimal suffixes.
     pub fn from_units(units: i64) -> Quantity {
-        Quantity { nanos: i128::from(units) * NANOS, format: Format::DecimalSi }
+        Quantity { nanos: i128::from(units) * NANOS_PER_UNIT, format: Format::DecimalSi }
     }
 
     /// Thousandths, such as CPU millicores.
     pub fn from_millis(millis: i64) -> Quantity {
-        Quantity { nanos: i128::from(millis) * (NANOS / 1000), format: Format::DecimalSi }
+        Quantity { nanos: i128::from(millis) * (NANOS_PER_UNIT / 1000), format: Format::DecimalSi }
     }
 
     /// Bytes, written with binary suffixes.
     pub fn from_bytes(bytes: i64) -> Quantity {
-        Quantity { nanos: i128::from(bytes) * NANOS, format: Format::BinarySi }
+        Quantity { nanos: i128::from(bytes) * NANOS_PER_UNIT, format: Format::BinarySi }
     }
 
     /// The value as a whole number, rounded away from zero.
     pub fn units(self) -> i64 {
-        saturate(divide_up(self.nanos, NANOS))
+        clamp_to_i64(divide_away_from_zero(self.nanos, NANOS_PER_UNIT))
     }
 
     /// The value in bytes: [`Quantity::units`] under the name that reads well
@@ -93,12 +93,12 @@ impl Quantity {
 
     /// The value in thousandths, rounded away from zero.
     pub fn millis(self) -> i64 {
-        saturate(divide_up(self.nanos, NANOS / 1000))
+        clamp_to_i64(divide_away_from_zero(self.nanos, NANOS_PER_UNIT / 1000))
     }
 
     /// The value as a floating-point number, for ratios.
     pub fn as_f64(self) -> f64 {
-        self.nanos as f64 / NANOS as f64
+        self.nanos as f64 / NANOS_PER_UNIT as f64
     }
 
     /// The family of suffixes it is written with.
@@ -133,50 +133,53 @@ impl FromStr for Quantity {
         if fraction.contains('.') || integer.len() + fraction.len() == 0 {
             return Err(ParseError::Format);
         }
-        let (power, format) = suffix_of(suffix)?;
-        let magnitude = nanos(integer, fraction, power);
+        let (power, format) = parse_suffix(suffix)?;
+        let magnitude = decimal_to_nanos(integer, fraction, power);
         Ok(Quantity { nanos: if negative { -magnitude } else { magnitude }, format })
     }
 }
 
-enum Power {
+enum SuffixMultiplier {
     Ten(i32),
     Two(u32),
 }
 
-fn suffix_of(suffix: &str) -> Result<(Power, Format), ParseError> {
-    if let Some((_, power)) = DECIMAL.iter().find(|(name, _)| *name == suffix) {
-        return Ok((Power::Ten(*power), Format::DecimalSi));
+fn parse_suffix(suffix: &str) -> Result<(SuffixMultiplier, Format), ParseError> {
+    if let Some((_, power)) = DECIMAL_SUFFIXES.iter().find(|(name, _)| *name == suffix) {
+        return Ok((SuffixMultiplier::Ten(*power), Format::DecimalSi));
     }
-    if let Some((_, power)) = BINARY.iter().find(|(name, _)| *name == suffix) {
-        return Ok((Power::Two(*power), Format::BinarySi));
+    if let Some((_, power)) = BINARY_SUFFIXES.iter().find(|(name, _)| *name == suffix) {
+        return Ok((SuffixMultiplier::Two(*power), Format::BinarySi));
     }
     if let Some(exponent) = suffix.strip_prefix(['e', 'E']) {
         // Anything that does not fit is far beyond the bounds on either side.
         let exponent: i64 = exponent.parse().map_err(|_| ParseError::Suffix)?;
-        return Ok((Power::Ten(exponent.clamp(-1000, 1000) as i32), Format::DecimalExponent));
+        return Ok((
+            SuffixMultiplier::Ten(exponent.clamp(-1000, 1000) as i32),
+            Format::DecimalExponent,
+        ));
     }
-    let letters =
+    let after_letters =
         suffix.trim_start_matches(|c| "eEinumkKMGTP".contains(c)).trim_start_matches(['+', '-']);
-    let shaped = letters.bytes().all(|b| b.is_ascii_digit());
-    Err(if shaped { ParseError::Suffix } else { ParseError::Format })
+    let looks_like_suffix = after_letters.bytes().all(|b| b.is_ascii_digit());
+    Err(if looks_like_suffix { ParseError::Suffix } else { ParseError::Format })
 }
 
 /// `integer.fraction` times the power, in billionths, rounded up and bounded.
-fn nanos(integer: &str, fraction: &str, power: Power) -> i128 {
+fn decimal_to_nanos(integer: &str, fraction: &str, power: SuffixMultiplier) -> i128 {
     // 28 digits are more than the bound on values has; later ones only decide
     // whether to round up. Reading stays linear in the text.
-    const DIGITS: i128 = 10_i128.pow(28);
+    const MANTISSA_LIMIT: i128 = 10_i128.pow(28);
     let mut mantissa = 0_i128;
     let mut exponent = 9_i32;
-    let mut rest = false;
+    let mut round_up = false;
     for (index, digit) in integer.bytes().chain(fraction.bytes()).enumerate() {
         let in_fraction = index >= integer.len();
-        if mantissa < DIGITS / 10 {
+        if mantissa < MANTISSA_LIMIT / 10 {
             mantissa = mantissa * 10 + i128::from(digit - b'0');
             exponent -= i32::from(in_fraction);
         } else {
-            rest |= digit != b'0';
+            round_up |= digit != b'0';
             exponent = exponent.saturating_add(i32::from(!in_fraction));
         }
     }
@@ -184,14 +187,14 @@ fn nanos(integer: &str, fraction: &str, power: Power) -> i128 {
         return 0;
     }
     match power {
-        Power::Ten(ten) => exponent = exponent.saturating_add(ten),
-        Power::Two(two) => match mantissa.checked_mul(1_i128 << two) {
+        SuffixMultiplier::Ten(ten) => exponent = exponent.saturating_add(ten),
+        SuffixMultiplier::Two(two) => match mantissa.checked_mul(1_i128 << two) {
             Some(product) => mantissa = product,
             None => {
                 // Too large to multiply first: the fraction is far below one.
                 let shift = 10_i128.pow(u32::try_from((-exponent).clamp(0, 28)).unwrap_or(0));
                 exponent += (-exponent).clamp(0, 28);
-                rest |= mantissa % shift != 0;
+                round_up |= mantissa % shift != 0;
                 match (mantissa / shift).checked_mul(1_i128 << two) {
                     Some(product) => mantissa = product,
                     None => return MAX_NANOS,
@@ -204,15 +207,15 @@ fn nanos(integer: &str, fraction: &str, power: Power) -> i128 {
         (true, Some(scale)) => mantissa.checked_mul(scale),
         (true, None) => None,
         (false, Some(scale)) => {
-            rest |= mantissa % scale != 0;
+            round_up |= mantissa % scale != 0;
             Some(mantissa / scale)
         }
         (false, None) => {
-            rest = true;
+            round_up = true;
             Some(0)
         }
     };
-    value.map_or(MAX_NANOS, |value| (value + i128::from(rest)).min(MAX_NANOS))
+    value.map_or(MAX_NANOS, |value| (value + i128::from(round_up)).min(MAX_NANOS))
 }
 
 impl fmt::Display for Quantity {
@@ -224,12 +227,13 @@ impl fmt::Display for Quantity {
         }
         // As upstream: 0.1Gi is 107374182400m, since a suffix must not cost
         // precision.
-        let binary = self.nanos.abs() >= 1024 * NANOS && self.nanos % NANOS == 0;
+        let fits_binary_suffix =
+            self.nanos.abs() >= 1024 * NANOS_PER_UNIT && self.nanos % NANOS_PER_UNIT == 0;
         match self.format {
-            Format::BinarySi if binary => {
-                let mut value = self.nanos / NANOS;
+            Format::BinarySi if fits_binary_suffix => {
+                let mut value = self.nanos / NANOS_PER_UNIT;
                 let mut suffix = "";
-                for (name, _) in BINARY {
+                for (name, _) in BINARY_SUFFIXES {
                     if value % 1024 != 0 {
                         break;
                     }
@@ -239,14 +243,14 @@ impl fmt::Display for Quantity {
                 write!(f, "{value}{suffix}")
             }
             Format::BinarySi | Format::DecimalSi => {
-                let (value, exponent) = strip_thousands(self.nanos, 18);
-                let suffix = DECIMAL
+                let (value, exponent) = factor_out_thousands(self.nanos, 18);
+                let suffix = DECIMAL_SUFFIXES
                     .iter()
                     .find(|(_, power)| *power == exponent)
                     .map_or("", |(name, _)| name);
                 write!(f, "{value}{suffix}")
             }
-            Format::DecimalExponent => match strip_thousands(self.nanos, i32::MAX) {
+            Format::DecimalExponent => match factor_out_thousands(self.nanos, i32::MAX) {
                 (value, 0) => write!(f, "{value}"),
                 (value, exponent) => write!(f, "{value}e{exponent}"),
             },
@@ -255,7 +259,7 @@ impl fmt::Display for Quantity {
 }
 
 /// Takes out factors of a thousand; the exponent stays within `limit`.
-fn strip_thousands(nanos: i128, limit: i32) -> (i128, i32) {
+fn factor_out_thousands(nanos: i128, limit: i32) -> (i128, i32) {
     let mut value = nanos;
     let mut exponent = -9;
     while value % 1000 == 0 && exponent < limit {
@@ -266,11 +270,11 @@ fn strip_thousands(nanos: i128, limit: i32) -> (i128, i32) {
 }
 
 /// Divides and rounds away from zero.
-fn divide_up(value: i128, by: i128) -> i128 {
+fn divide_away_from_zero(value: i128, by: i128) -> i128 {
     value / by + if value % by == 0 { 0 } else { value.signum() }
 }
 
-fn saturate(value: i128) -> i64 {
+fn clamp_to_i64(value: i128) -> i64 {
     i64::try_from(value).unwrap_or(if value < 0 { i64::MIN } else { i64::MAX })
 }
 
@@ -351,7 +355,7 @@ mod tests {
 
     use super::*;
 
-    fn q(text: &str) -> Quantity {
+    fn quantity(text: &str) -> Quantity {
         text.parse().unwrap_or_else(|err| panic!("{text}: {err}"))
     }
 
@@ -395,7 +399,7 @@ mod tests {
             ("200u", "200u"),
         ];
         for (text, canonical) in cases {
-            assert_eq!(q(text).to_string(), canonical, "{text}");
+            assert_eq!(quantity(text).to_string(), canonical, "{text}");
         }
     }
 
@@ -423,21 +427,21 @@ mod tests {
 
     #[test]
     fn accessors_round_up() {
-        assert_eq!(q("1500m").units(), 2);
-        assert_eq!(q("-1500m").units(), -2);
-        assert_eq!(q("1u").millis(), 1);
-        assert_eq!(q("2").millis(), 2000);
-        assert_eq!(q("64Mi").bytes(), 64 << 20);
-        assert_eq!(q("9E").millis(), i64::MAX);
+        assert_eq!(quantity("1500m").units(), 2);
+        assert_eq!(quantity("-1500m").units(), -2);
+        assert_eq!(quantity("1u").millis(), 1);
+        assert_eq!(quantity("2").millis(), 2000);
+        assert_eq!(quantity("64Mi").bytes(), 64 << 20);
+        assert_eq!(quantity("9E").millis(), i64::MAX);
     }
 
     #[test]
     fn arithmetic_keeps_suffixes() {
-        assert_eq!((q("1Gi") + q("1Gi")).to_string(), "2Gi");
-        assert_eq!((Quantity::ZERO + q("1Gi")).to_string(), "1Gi");
-        assert_eq!((q("1") - q("100m")).to_string(), "900m");
-        assert_eq!(q("1Ki"), q("1024"));
-        assert!(q("1Mi") > q("1M"));
+        assert_eq!((quantity("1Gi") + quantity("1Gi")).to_string(), "2Gi");
+        assert_eq!((Quantity::ZERO + quantity("1Gi")).to_string(), "1Gi");
+        assert_eq!((quantity("1") - quantity("100m")).to_string(), "900m");
+        assert_eq!(quantity("1Ki"), quantity("1024"));
+        assert!(quantity("1Mi") > quantity("1M"));
     }
 
     proptest! {
@@ -447,8 +451,8 @@ mod tests {
             fraction in "(\\.[0-9]{0,12})?",
             suffix in "(|n|u|m|k|M|G|T|P|E|Ki|Mi|Gi|Ti|Pi|Ei|e[0-9]|e-[0-9])",
         ) {
-            let first = q(&format!("{mantissa}{fraction}{suffix}"));
-            let second = q(&first.to_string());
+            let first = quantity(&format!("{mantissa}{fraction}{suffix}"));
+            let second = quantity(&first.to_string());
             prop_assert_eq!(first.to_string(), second.to_string());
             prop_assert_eq!(second.nanos, first.nanos);
         }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 
-use crate::volume::annotated;
+use crate::volume::volume_annotation;
 
 /// Annotation of a restored volume: the nodes on which a pod that the restore removed may still
 /// use it. It keeps pods from starting on the volume.
@@ -19,13 +19,16 @@ pub fn needs_hold(volume: &PersistentVolume) -> bool {
 
 /// Whether the claim was unbound in the backup, and has [`HELD_BY`] in place of its volume.
 pub fn is_marked(claim: &PersistentVolumeClaim) -> bool {
-    claim.metadata.annotations.as_ref().is_some_and(|all| all.contains_key(HELD_BY))
+    claim.metadata.annotations.as_ref().is_some_and(|annotations| annotations.contains_key(HELD_BY))
 }
 
 /// The reason why no pod may start on the claim's volume after a restore.
 pub fn obstacle(claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> Option<String> {
+    // If only the claim has the annotation, the volume inherits the hold from the claim.
     let inherited = (is_marked(claim) && needs_hold(volume)).then(Holders::default);
-    Some(Holders::of(volume).or(inherited)?.explain(volume.metadata.name.as_deref()?))
+    let holders = Holders::of(volume).or(inherited)?;
+    let volume_name = volume.metadata.name.as_deref()?;
+    Some(holders.explain(volume_name))
 }
 
 /// Whether only a restore or a recovery explains that so many revisions passed in this time.
@@ -45,7 +48,7 @@ impl Holders {
     /// `None` for a volume that is not held.
     pub fn of(volume: &PersistentVolume) -> Option<Self> {
         let mut holders = Self::default();
-        for entry in annotated(volume, HELD_BY)?.split_terminator(',') {
+        for entry in volume_annotation(volume, HELD_BY)?.split_terminator(',') {
             let (node, pod) = entry.split_once('=').unzip();
             holders.0.insert(node.unwrap_or(entry).to_owned(), pod.map(str::to_owned));
         }
@@ -55,21 +58,21 @@ impl Holders {
     /// The reason why no pod may start on the volume. A way out is named only where waiting may
     /// not help.
     pub fn explain(&self, volume: &str) -> String {
-        let ending = self.0.iter().find_map(|(node, pod)| Some((node, pod.as_ref()?)));
-        let silent = Vec::from_iter(self.0.keys().map(String::as_str)).join(" and ");
-        match ending {
+        let running_pod = self.0.iter().find_map(|(node, pod)| Some((node, pod.as_ref()?)));
+        let silent_nodes = Vec::from_iter(self.0.keys().map(String::as_str)).join(" and ");
+        match running_pod {
             Some((node, pod)) => format!(
                 "volume {volume} waits for the end of pod {pod} on node {node}, which a restore \
                  has removed"
             ),
-            None if silent.is_empty() => {
+            None if silent_nodes.is_empty() => {
                 format!(
                     "volume {volume} waits after a restore, until the controller volume-holds has \
                  asked the nodes and removed its annotation {HELD_BY}"
                 )
             }
             None => format!(
-                "volume {volume} waits for an answer from node {silent}, where a pod that a \
+                "volume {volume} waits for an answer from node {silent_nodes}, where a pod that a \
                  restore has removed may still write to it; start Skiff there, or switch the \
                  machine off and then delete its Node or run \
                  `skiffctl annotate pv {volume} {HELD_BY}-`"

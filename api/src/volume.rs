@@ -48,7 +48,7 @@ pub const SHARED_PROVISIONER: &str = "skiff.dev/shared";
 pub const SHARED_CLASS: &str = "shared";
 /// Annotation of a shared volume that is not on a NAS: the name of the node that holds its data.
 pub const HOME: &str = "skiff.dev/home";
-const HOSTNAME: &str = "kubernetes.io/hostname";
+const HOSTNAME_LABEL: &str = "kubernetes.io/hostname";
 /// Binding mode of a class that delays binding until a pod uses the claim.
 pub const WAIT_FOR_CONSUMER: &str = "WaitForFirstConsumer";
 
@@ -97,8 +97,8 @@ pub fn default_class<'a>(classes: impl IntoIterator<Item = &'a ObjectMeta>) -> O
 
 /// The name of the volume's class, empty when it has none.
 pub fn class_of_volume(volume: &PersistentVolume) -> &str {
-    let field = offer(volume).storage_class_name.as_deref();
-    annotated(volume, CLASS_ANNOTATION).or(field).unwrap_or_default()
+    let field = volume_spec_or_default(volume).storage_class_name.as_deref();
+    volume_annotation(volume, CLASS_ANNOTATION).or(field).unwrap_or_default()
 }
 
 /// Whether the provisioner is one of Skiff's own.
@@ -108,29 +108,26 @@ pub fn is_built_in(provisioner: &str) -> bool {
 
 /// Whether the claim asks for a volume that several nodes mount.
 pub fn is_for_many(claim: &PersistentVolumeClaim) -> bool {
-    ask(claim).access_modes.iter().flatten().any(|mode| mode.ends_with("Many"))
+    claim_spec_or_default(claim).access_modes.iter().flatten().any(|mode| mode.ends_with("Many"))
 }
 
 /// Whether a node holds the volume for pods on all nodes. One on a NAS is a plain `nfs` volume.
 pub fn is_shared(volume: &PersistentVolume) -> bool {
-    annotated(volume, PROVISIONED_BY) == Some(SHARED_PROVISIONER) && home(volume).is_some()
+    volume_annotation(volume, PROVISIONED_BY) == Some(SHARED_PROVISIONER) && home(volume).is_some()
 }
 
 /// The node that holds a volume of Skiff's provisioners: its name for a shared volume, its
 /// hostname label for a local one. [`is_home`] compares either with a node.
 pub fn home(volume: &PersistentVolume) -> Option<&str> {
-    match annotated(volume, PROVISIONED_BY)? {
-        SHARED_PROVISIONER => annotated(volume, HOME),
+    match volume_annotation(volume, PROVISIONED_BY)? {
+        SHARED_PROVISIONER => volume_annotation(volume, HOME),
         LOCAL_PROVISIONER => {
-            let required = offer(volume).node_affinity.as_ref()?.required.as_ref()?;
+            let required =
+                volume_spec_or_default(volume).node_affinity.as_ref()?.required.as_ref()?;
             let terms = required.node_selector_terms.iter();
             let mut expressions = terms.flat_map(|term| term.match_expressions.iter().flatten());
-            expressions
-                .find(|one| one.key == HOSTNAME)?
-                .values
-                .as_ref()?
-                .first()
-                .map(String::as_str)
+            let hostname = expressions.find(|expression| expression.key == HOSTNAME_LABEL)?;
+            hostname.values.as_ref()?.first().map(String::as_str)
         }
         _ => None,
     }
@@ -138,12 +135,12 @@ pub fn home(volume: &PersistentVolume) -> Option<&str> {
 
 /// Whether the node holds the data of this local or shared volume.
 pub fn is_home(volume: &PersistentVolume, node: &Node) -> bool {
-    let label = node.metadata.labels.as_ref().and_then(|labels| labels.get(HOSTNAME));
+    let label = node.metadata.labels.as_ref().and_then(|labels| labels.get(HOSTNAME_LABEL));
     let name = label.filter(|_| !is_shared(volume)).or(node.metadata.name.as_ref());
     name.is_some_and(|name| home(volume) == Some(name.as_str()))
 }
 
-pub(crate) fn annotated<'a>(volume: &'a PersistentVolume, name: &str) -> Option<&'a str> {
+pub(crate) fn volume_annotation<'a>(volume: &'a PersistentVolume, name: &str) -> Option<&'a str> {
     volume.metadata.annotations.as_ref()?.get(name).map(String::as_str)
 }
 
@@ -159,15 +156,15 @@ pub fn claim_name(pod: &str, volume: &Volume) -> Option<String> {
 
 /// Whether the volume is bound to this claim or reserved for it by name.
 pub fn is_bound_to(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> bool {
-    let reference = volume.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref());
-    reference.is_some_and(|reference| {
-        reference.name == claim.metadata.name
-            && reference.namespace == claim.metadata.namespace
-            && reference
-                .uid
-                .as_ref()
-                .is_none_or(|uid| uid.is_empty() || Some(uid) == claim.metadata.uid.as_ref())
-    })
+    let Some(reference) = volume.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref()) else {
+        return false;
+    };
+    if reference.name != claim.metadata.name || reference.namespace != claim.metadata.namespace {
+        return false;
+    }
+    // A reference without a UID reserves the volume for any claim that has this name.
+    let uid = reference.uid.as_ref();
+    uid.is_none_or(|uid| uid.is_empty() || Some(uid) == claim.metadata.uid.as_ref())
 }
 
 /// Annotation of a provisioned volume whose directory has existed on its node.
@@ -175,7 +172,7 @@ pub const CREATED: &str = "skiff.dev/created";
 
 /// Whether a missing directory means that the volume is lost, and not that it was never used.
 pub fn was_created(volume: &PersistentVolume) -> bool {
-    annotated(volume, CREATED).is_some()
+    volume_annotation(volume, CREATED).is_some()
 }
 
 /// Annotation of a claim or a volume. With the value `false`, backups leave out its files.
@@ -198,7 +195,8 @@ pub const SIZE_ENFORCED: &str = "skiff.dev/size-enforced";
 pub fn size_limit(volume: &PersistentVolume) -> Option<u64> {
     const MIB: u64 = 1 << 20;
     volume.metadata.annotations.as_ref()?.get(SIZE_ENFORCED)?;
-    let bytes = u64::try_from(capacity(offer(volume)).bytes()).unwrap_or_default();
+    let bytes =
+        u64::try_from(storage_capacity(volume_spec_or_default(volume)).bytes()).unwrap_or_default();
     Some(bytes.next_multiple_of(MIB).max(8 * MIB))
 }
 
@@ -207,24 +205,26 @@ pub fn mismatch(
     volume: &PersistentVolume,
     claim: &PersistentVolumeClaim,
 ) -> Result<(), &'static str> {
-    let offer = offer(volume);
-    let ask = ask(claim);
+    let offered = volume_spec_or_default(volume);
+    let wanted = claim_spec_or_default(claim);
     if volume.metadata.deletion_timestamp.is_some() {
         return Err("the volume is marked for deletion");
     }
-    if capacity(offer) < requested(ask) {
+    if storage_capacity(offered) < requested_storage(wanted) {
         return Err("requested PV is too small");
     }
     if class_of_volume(volume) != class_of_claim(claim).unwrap_or_default() {
         return Err("storageClassName does not match");
     }
-    if !attributes_fit(offer, ask) {
+    if !attributes_class_matches(offered, wanted) {
         return Err("volumeAttributesClassName does not match");
     }
-    if mode(offer.volume_mode.as_deref()) != mode(ask.volume_mode.as_deref()) {
+    if volume_mode_or_default(offered.volume_mode.as_deref())
+        != volume_mode_or_default(wanted.volume_mode.as_deref())
+    {
         return Err("incompatible volumeMode");
     }
-    if !access_fits(offer, ask) {
+    if !offers_requested_access_modes(offered, wanted) {
         return Err("incompatible accessMode");
     }
     Ok(())
@@ -239,30 +239,31 @@ pub fn best_match<'a>(
     volumes: impl IntoIterator<Item = &'a PersistentVolume>,
     place: Place<'_>,
 ) -> Option<&'a PersistentVolume> {
-    let ask = ask(claim);
+    let wanted = claim_spec_or_default(claim);
     // An invalid selector selects nothing; validation refuses it.
-    let selector = match &ask.selector {
+    let selector = match &wanted.selector {
         None => None,
         Some(selector) => Some(LabelSelector::from_object(selector).ok()?),
     };
     let mut best: Option<(_, &PersistentVolume)> = None;
     for volume in volumes {
-        let offer = offer(volume);
-        let size = capacity(offer);
+        let offered = volume_spec_or_default(volume);
+        let size = storage_capacity(offered);
         if volume.metadata.deletion_timestamp.is_some()
-            || (offer.claim_ref.is_some() && !is_bound_to(volume, claim))
-            || size < requested(ask)
-            || !access_fits(offer, ask)
-            || mode(offer.volume_mode.as_deref()) != mode(ask.volume_mode.as_deref())
+            || (offered.claim_ref.is_some() && !is_bound_to(volume, claim))
+            || size < requested_storage(wanted)
+            || !offers_requested_access_modes(offered, wanted)
+            || volume_mode_or_default(offered.volume_mode.as_deref())
+                != volume_mode_or_default(wanted.volume_mode.as_deref())
         {
             continue;
         }
-        let reached = match place {
+        let is_reachable = match place {
             Place::Anywhere | Place::Undecided => true,
             Place::Reached(reaches) => reaches(volume),
         };
         if is_bound_to(volume, claim) {
-            return reached.then_some(volume);
+            return is_reachable.then_some(volume);
         }
         let phase = volume.status.as_ref().and_then(|status| status.phase.as_deref());
         let labels = volume.metadata.labels.as_ref();
@@ -270,58 +271,64 @@ pub fn best_match<'a>(
             || phase != Some("Available")
             || selector.as_ref().is_some_and(|selector| !selector.matches_labels(labels))
             || class_of_volume(volume) != class_of_claim(claim).unwrap_or_default()
-            || !attributes_fit(offer, ask)
-            || !reached
+            || !attributes_class_matches(offered, wanted)
+            || !is_reachable
         {
             continue;
         }
-        let modes = offer.access_modes.as_ref().filter(|_| matches!(place, Place::Anywhere));
+        let modes = offered.access_modes.as_ref().filter(|_| matches!(place, Place::Anywhere));
         let rank = (modes.map(Vec::len), size, &volume.metadata.name);
-        if best.is_none_or(|(least, _)| rank < least) {
+        if best.is_none_or(|(best_rank, _)| rank < best_rank) {
             best = Some((rank, volume));
         }
     }
     best.map(|(_, volume)| volume)
 }
 
-fn ask(claim: &PersistentVolumeClaim) -> &PersistentVolumeClaimSpec {
-    static NOTHING: LazyLock<PersistentVolumeClaimSpec> = LazyLock::new(Default::default);
-    claim.spec.as_ref().unwrap_or(&NOTHING)
+fn claim_spec_or_default(claim: &PersistentVolumeClaim) -> &PersistentVolumeClaimSpec {
+    static EMPTY_SPEC: LazyLock<PersistentVolumeClaimSpec> = LazyLock::new(Default::default);
+    claim.spec.as_ref().unwrap_or(&EMPTY_SPEC)
 }
 
-fn offer(volume: &PersistentVolume) -> &PersistentVolumeSpec {
-    static NOTHING: LazyLock<PersistentVolumeSpec> = LazyLock::new(Default::default);
-    volume.spec.as_ref().unwrap_or(&NOTHING)
+fn volume_spec_or_default(volume: &PersistentVolume) -> &PersistentVolumeSpec {
+    static EMPTY_SPEC: LazyLock<PersistentVolumeSpec> = LazyLock::new(Default::default);
+    volume.spec.as_ref().unwrap_or(&EMPTY_SPEC)
 }
 
-fn requested(ask: &PersistentVolumeClaimSpec) -> Quantity {
-    let requests = ask.resources.as_ref().and_then(|resources| resources.requests.as_ref());
-    storage(requests)
+fn requested_storage(claim_spec: &PersistentVolumeClaimSpec) -> Quantity {
+    let requests = claim_spec.resources.as_ref().and_then(|resources| resources.requests.as_ref());
+    storage_quantity(requests)
 }
 
-fn capacity(offer: &PersistentVolumeSpec) -> Quantity {
-    storage(offer.capacity.as_ref())
+fn storage_capacity(volume_spec: &PersistentVolumeSpec) -> Quantity {
+    storage_quantity(volume_spec.capacity.as_ref())
 }
 
-fn storage(list: Option<&BTreeMap<String, Amount>>) -> Quantity {
+fn storage_quantity(list: Option<&BTreeMap<String, Amount>>) -> Quantity {
     let amount = list.and_then(|list| list.get("storage"));
     amount.and_then(|amount| amount.0.parse().ok()).unwrap_or_default()
 }
 
-fn mode(mode: Option<&str>) -> &str {
+fn volume_mode_or_default(mode: Option<&str>) -> &str {
     mode.unwrap_or("Filesystem")
 }
 
 /// Only CSI volumes have a VolumeAttributesClass.
-fn attributes_fit(offer: &PersistentVolumeSpec, ask: &PersistentVolumeClaimSpec) -> bool {
-    let offered = offer.volume_attributes_class_name.as_deref().unwrap_or_default();
-    offer.csi.is_none()
-        || offered == ask.volume_attributes_class_name.as_deref().unwrap_or_default()
+fn attributes_class_matches(
+    volume_spec: &PersistentVolumeSpec,
+    claim_spec: &PersistentVolumeClaimSpec,
+) -> bool {
+    let offered = volume_spec.volume_attributes_class_name.as_deref().unwrap_or_default();
+    volume_spec.csi.is_none()
+        || offered == claim_spec.volume_attributes_class_name.as_deref().unwrap_or_default()
 }
 
-fn access_fits(offer: &PersistentVolumeSpec, ask: &PersistentVolumeClaimSpec) -> bool {
-    let offered = offer.access_modes.as_deref().unwrap_or_default();
-    ask.access_modes.iter().flatten().all(|mode| offered.contains(mode))
+fn offers_requested_access_modes(
+    volume_spec: &PersistentVolumeSpec,
+    claim_spec: &PersistentVolumeClaimSpec,
+) -> bool {
+    let offered = volume_spec.access_modes.as_deref().unwrap_or_default();
+    claim_spec.access_modes.iter().flatten().all(|mode| offered.contains(mode))
 }
 
 #[cfg(test)]
@@ -365,15 +372,17 @@ mod tests {
             (vec![("b", "true", 2024), ("a", "true", 2024)], Some("a")),
         ];
         for (classes, expected) in cases {
-            let classes: Vec<_> =
-                classes.iter().map(|(name, is, year)| class(name, is, *year)).collect();
+            let classes: Vec<_> = classes
+                .iter()
+                .map(|(name, is_default, year)| class(name, is_default, *year))
+                .collect();
             assert_eq!(default_class(&classes), expected, "{classes:?}");
         }
     }
 
     #[test]
     fn a_volume_must_meet_every_requirement() {
-        let mine = json!({"claimRef": {"name": "data", "namespace": "a", "uid": "u1"}});
+        let reserved = json!({"claimRef": {"name": "data", "namespace": "a", "uid": "u1"}});
         let cases = [
             ("equal", json!({}), json!({}), true),
             ("smaller", json!({}), json!({"capacity": {"storage": "1023Mi"}}), false),
@@ -402,12 +411,22 @@ mod tests {
                 json!({"claimRef": {"name": "data", "namespace": "a"}}),
                 true,
             ),
-            ("kept for it, access", json!({"accessModes": ["ReadWriteMany"]}), mine.clone(), false),
-            ("kept for it, whatever the class", json!({"storageClassName": "slow"}), mine, true),
+            (
+                "kept for it, access",
+                json!({"accessModes": ["ReadWriteMany"]}),
+                reserved.clone(),
+                false,
+            ),
+            (
+                "kept for it, whatever the class",
+                json!({"storageClassName": "slow"}),
+                reserved,
+                true,
+            ),
         ];
-        for (name, ask, offer, fits) in cases {
-            let volumes = [volume("v", offer)];
-            let found = best_match(&claim(ask), &volumes, Place::Anywhere);
+        for (name, claim_spec, volume_spec, fits) in cases {
+            let volumes = [volume("v", volume_spec)];
+            let found = best_match(&claim(claim_spec), &volumes, Place::Anywhere);
             assert_eq!(found.is_some(), fits, "{name}");
         }
         let mut busy = volume("v", json!({}));

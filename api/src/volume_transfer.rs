@@ -10,7 +10,7 @@ use std::fmt;
 use k8s_openapi::api::core::v1::PersistentVolume;
 use serde::{Deserialize, Serialize};
 
-use crate::volume::annotated;
+use crate::volume::volume_annotation;
 
 /// Annotation of a volume with an unfinished move, import, clone or restore. It keeps pods from
 /// starting on the volume.
@@ -50,7 +50,7 @@ pub enum Transfer {
 impl Transfer {
     /// The unfinished transfer of a volume.
     pub fn of(volume: &PersistentVolume) -> Option<Self> {
-        Some(match annotated(volume, TRANSFER)?.split(':').collect::<Vec<_>>()[..] {
+        Some(match volume_annotation(volume, TRANSFER)?.split(':').collect::<Vec<_>>()[..] {
             ["move", to, attempt] => Self::Move { to: to.into(), attempt: attempt.into() },
             ["import", attempt] => Self::Import { attempt: attempt.into() },
             ["clone", source] => Self::Clone { source: source.into() },
@@ -73,13 +73,13 @@ impl fmt::Display for Transfer {
 
 /// The reason why no pod may start on the volume, with the way out.
 pub fn blocked(volume: &PersistentVolume) -> Option<String> {
-    annotated(volume, TRANSFER)?;
+    volume_annotation(volume, TRANSFER)?;
     let name = volume.metadata.name.as_deref().unwrap_or_default();
     let cancel = format!("`skiffctl volume cancel pv/{name}`");
-    let again = format!("if that was interrupted, repeat the command or run {cancel}");
+    let retry_advice = format!("if that was interrupted, repeat the command or run {cancel}");
     let state = match Transfer::of(volume) {
-        Some(Transfer::Move { to, .. }) => format!("is being moved to node {to}; {again}"),
-        Some(Transfer::Import { .. }) => format!("is being imported; {again}"),
+        Some(Transfer::Move { to, .. }) => format!("is being moved to node {to}; {retry_advice}"),
+        Some(Transfer::Import { .. }) => format!("is being imported; {retry_advice}"),
         Some(Transfer::Clone { source }) => format!("is being cloned from {source}"),
         Some(Transfer::Restore) => format!(
             "waits for its data from a backup; if its node is gone, run \
@@ -92,7 +92,7 @@ pub fn blocked(volume: &PersistentVolume) -> Option<String> {
 
 /// The nodes, other than its own, that may have a copy of the volume.
 pub fn copies(volume: &PersistentVolume) -> Vec<&str> {
-    let listed = annotated(volume, COPIES).unwrap_or_default();
+    let listed = volume_annotation(volume, COPIES).unwrap_or_default();
     listed.split(',').filter(|node| !node.is_empty()).collect()
 }
 

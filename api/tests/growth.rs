@@ -23,15 +23,15 @@ fn list_schema(list_type: &str, on_list: &str, on_item: &str) -> Value {
     }}})
 }
 
-fn rows(ids: impl Iterator<Item = usize>) -> Value {
+fn object_with_rows(ids: impl Iterator<Item = usize>) -> Value {
     json!({"rows": Value::from_iter(ids.map(|id| json!({"id": id})))})
 }
 
 #[test]
 fn updates_of_lists() {
-    let replaced: fn(usize) -> Value = |size| rows(size..2 * size);
-    let reversed: fn(usize) -> Value = |size| rows((0..size).rev());
-    let unchanged: fn(usize) -> Value = |size| rows(0..size);
+    let replaced: fn(usize) -> Value = |size| object_with_rows(size..2 * size);
+    let reversed: fn(usize) -> Value = |size| object_with_rows((0..size).rev());
+    let unchanged: fn(usize) -> Value = |size| object_with_rows(0..size);
     let cases = [
         ("replaced keys", list_schema("map", "true", "self.id >= 0"), replaced),
         ("transition rules", list_schema("map", "true", "self == oldSelf"), reversed),
@@ -139,7 +139,7 @@ fn wide_schemas() {
 }
 
 /// Compiles and evaluates a rule that holds, behind a chain of variables.
-fn policy(variables: usize, rule: &str) {
+fn assert_policy_rule_is_true(variables: usize, rule: &str) {
     let mut options = Options::default();
     let variables = Vec::from_iter((0..=variables).map(|n| {
         let source = n.checked_sub(1).map_or("0".to_owned(), |n| format!("variables.v{n} + 1"));
@@ -154,21 +154,21 @@ fn policy(variables: usize, rule: &str) {
 #[test]
 fn policies() {
     grows_linearly("variables", 150, |size| {
-        move || policy(size, &format!("variables.v{size} > 0"))
+        move || assert_policy_rule_is_true(size, &format!("variables.v{size} > 0"))
     });
     grows_linearly("terms", 200, |size| {
-        move || policy(0, &vec!["variables.v0 == 0"; size].join(" && "))
+        move || assert_policy_rule_is_true(0, &vec!["variables.v0 == 0"; size].join(" && "))
     });
     grows_linearly("equal maps", 400, |size| {
         let map = format!("lists.range({size}).transformMapEntry(i, v, {{string(i): v}})");
-        move || policy(0, &format!("{map} == {map}"))
+        move || assert_policy_rule_is_true(0, &format!("{map} == {map}"))
     });
 }
 
 #[test]
 fn errors_and_visits_have_a_limit() {
     let schema = list_schema("map", "true", "false");
-    let object = rows(std::iter::repeat_n(1, 5_000));
+    let object = object_with_rows(std::iter::repeat_n(1, 5_000));
     assert_eq!(validate::duplicates(&object, &Schema::read(&schema), "").len(), 100);
     assert_eq!(Rules::new(&schema).unwrap().check(&object, None).errors.len(), 100);
 

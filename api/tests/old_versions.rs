@@ -6,54 +6,54 @@ use skiff_api::catalogue::{self, Resource};
 use skiff_api::shape::{Shape, Struct};
 
 /// Nesting depth below which only required fields are set.
-const DEPTH: usize = 7;
+const OPTIONAL_FIELD_DEPTH: usize = 7;
 
 /// Generates values of any shape from a seed.
-struct Maker(u64);
+struct ValueGenerator(u64);
 
-impl Maker {
+impl ValueGenerator {
     /// The next number below `limit`.
-    fn next(&mut self, limit: u64) -> u64 {
+    fn next_number_below(&mut self, limit: u64) -> u64 {
         self.0 =
             self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         (self.0 >> 33) % limit
     }
 
-    fn pick(&mut self, values: &[Value]) -> Value {
-        values[usize::try_from(self.next(values.len() as u64)).unwrap()].clone()
+    fn pick_random(&mut self, values: &[Value]) -> Value {
+        values[usize::try_from(self.next_number_below(values.len() as u64)).unwrap()].clone()
     }
 
-    fn value(&mut self, shape: Shape, depth: usize) -> Value {
+    fn random_value(&mut self, shape: Shape, depth: usize) -> Value {
         match shape {
-            Shape::String => self.pick(&[json!("a"), json!("b"), json!("RollingUpdate")]),
+            Shape::String => self.pick_random(&[json!("a"), json!("b"), json!("RollingUpdate")]),
             Shape::Bytes => json!("eA=="),
             Shape::Bool => json!(true),
-            Shape::Int32 | Shape::Int64 | Shape::Number => json!(1 + self.next(9)),
-            Shape::Quantity => self.pick(&[json!("1"), json!("20m"), json!("3Gi")]),
+            Shape::Int32 | Shape::Int64 | Shape::Number => json!(1 + self.next_number_below(9)),
+            Shape::Quantity => self.pick_random(&[json!("1"), json!("20m"), json!("3Gi")]),
             Shape::Time => json!("2026-01-01T00:00:00Z"),
             Shape::MicroTime => json!("2026-01-01T00:00:00.000000Z"),
-            Shape::IntOrString => self.pick(&[json!(80), json!("http")]),
+            Shape::IntOrString => self.pick_random(&[json!(80), json!("http")]),
             Shape::Any => json!({"a": "b"}),
-            Shape::List(item) => {
-                (0..=self.next(2)).map(|_| self.value(item.shape(), depth + 1)).collect()
-            }
-            Shape::Map(item) => json!({"k": self.value(item.shape(), depth + 1)}),
-            Shape::Struct(shape) | Shape::Open(shape) => self.object(shape, depth),
+            Shape::List(item) => (0..=self.next_number_below(2))
+                .map(|_| self.random_value(item.shape(), depth + 1))
+                .collect(),
+            Shape::Map(item) => json!({"k": self.random_value(item.shape(), depth + 1)}),
+            Shape::Struct(shape) | Shape::Open(shape) => self.random_object(shape, depth),
         }
     }
 
-    fn object(&mut self, shape: &Struct, depth: usize) -> Value {
+    fn random_object(&mut self, shape: &Struct, depth: usize) -> Value {
         // The types allow more than validation does.
         match shape.name {
             "meta.v1.ObjectMeta" => return json!({"name": "x", "labels": {"app": "x"}}),
             "networking.v1.ServiceBackendPort" => {
-                return self.pick(&[json!({"name": "http"}), json!({"number": 80})]);
+                return self.pick_random(&[json!({"name": "http"}), json!({"number": 80})]);
             }
-            "autoscaling.v2.MetricSpec" => return self.metric(),
+            "autoscaling.v2.MetricSpec" => return self.random_metric(),
             // v1alpha3 holds only the amount.
             "resource.v1.DeviceCapacity" => return json!({"value": "1"}),
             "rbac.v1.Subject" => {
-                return self.pick(&[
+                return self.pick_random(&[
                     json!({"kind": "User", "name": "u", "apiGroup": "rbac.authorization.k8s.io"}),
                     json!({"kind": "ServiceAccount", "name": "a", "namespace": "n"}),
                 ]);
@@ -67,17 +67,17 @@ impl Maker {
             if is_kind && matches!(field.name, "apiVersion" | "kind") {
                 continue;
             }
-            if field.required || (depth < DEPTH && self.next(3) == 0) {
-                object.insert(field.name.to_owned(), self.value(field.shape(), depth + 1));
+            if field.required || (depth < OPTIONAL_FIELD_DEPTH && self.next_number_below(3) == 0) {
+                object.insert(field.name.to_owned(), self.random_value(field.shape(), depth + 1));
             }
         }
         object.into()
     }
 
-    fn metric(&mut self) -> Value {
+    fn random_metric(&mut self) -> Value {
         let named = json!({"name": "m", "selector": {"matchLabels": {"a": "b"}}});
         let service = json!({"kind": "Service", "name": "s", "apiVersion": "v1"});
-        self.pick(&[
+        self.pick_random(&[
             json!({"type": "Resource", "resource": {"name": "cpu", "target": {"type": "Utilization", "averageUtilization": 5}}}),
             json!({"type": "ContainerResource", "containerResource": {"name": "cpu", "container": "c", "target": {"type": "AverageValue", "averageValue": "5m"}}}),
             json!({"type": "Pods", "pods": {"metric": named, "target": {"type": "AverageValue", "averageValue": "5"}}}),
@@ -88,8 +88,8 @@ impl Maker {
     }
 
     /// An object as the store could contain it.
-    fn stored(&mut self, kind: &'static Resource) -> Value {
-        let mut object = self.object(kind.behaviour.shape().unwrap(), 0);
+    fn random_stored_object(&mut self, kind: &'static Resource) -> Value {
+        let mut object = self.random_object(kind.behaviour.shape().unwrap(), 0);
         object["apiVersion"] = json!(kind.api_version());
         object["kind"] = json!(kind.kind);
         let map = object.as_object_mut().unwrap();
@@ -129,7 +129,7 @@ proptest! {
     #[test]
     fn removed_versions_round_trip(seed: u64) {
         for old in catalogue::all().filter(|entry| entry.is_dropped()) {
-            let stored = Maker(seed).stored(old.stored());
+            let stored = ValueGenerator(seed).random_stored_object(old.stored());
             let mut object = stored.clone();
             old.encode(&mut object);
             prop_assert_eq!(&object["apiVersion"], &json!(old.api_version()));

@@ -13,10 +13,10 @@ use skiff_api::patch::{apply_json, apply_merge, apply_strategic, create_merge, t
 use skiff_api::shape::Struct;
 
 /// Fields by path: `label/a`, `env/c/A`, `port/c/80`.
-type Table = BTreeMap<String, String>;
+type FieldTable = BTreeMap<String, String>;
 
 /// A pod with these fields. A container exists if it has at least one field.
-fn pod(table: &Table) -> Value {
+fn pod_from_table(table: &FieldTable) -> Value {
     let mut pod = json!({ "metadata": { "labels": {} }, "spec": { "containers": [] } });
     for (place, value) in table {
         let mut parts = place.split('/');
@@ -27,12 +27,12 @@ fn pod(table: &Table) -> Value {
             continue;
         }
         let containers = pod["spec"]["containers"].as_array_mut().unwrap();
-        let at = containers.iter().position(|container| container["name"] == name);
-        let at = at.unwrap_or_else(|| {
+        let position = containers.iter().position(|container| container["name"] == name);
+        let position = position.unwrap_or_else(|| {
             containers.push(json!({ "name": name, "env": [] }));
             containers.len() - 1
         });
-        let container = &mut containers[at];
+        let container = &mut containers[position];
         match kind {
             "env" => {
                 let item = json!({ "name": parts.next().unwrap(), "value": value });
@@ -45,8 +45,8 @@ fn pod(table: &Table) -> Value {
 }
 
 /// The fields of a pod.
-fn table(pod: &Value) -> Table {
-    let mut table = Table::new();
+fn table_from_pod(pod: &Value) -> FieldTable {
+    let mut table = FieldTable::new();
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
     for (name, value) in pod["metadata"]["labels"].as_object().into_iter().flatten() {
         table.insert(format!("label/{name}"), text(value));
@@ -67,7 +67,7 @@ fn table(pod: &Value) -> Table {
 
 /// Random fields of two containers. Every pod has both, since a container that
 /// only one side has is removed as a whole, which the model cannot express.
-fn fields() -> impl Strategy<Value = Table> {
+fn random_fields() -> impl Strategy<Value = FieldTable> {
     let place = prop_oneof!["label/[a-d]", "env/[cd]/[A-D]", "workingDir/[cd]",];
     proptest::collection::btree_map(place, "[xyz]", 0..10).prop_map(|mut table| {
         table.insert("image/c".to_owned(), "i".to_owned());
@@ -78,58 +78,64 @@ fn fields() -> impl Strategy<Value = Table> {
 
 /// Sets the fields of the manifest, removes those that only the last manifest
 /// has, and keeps all others.
-fn model(original: &Table, modified: &Table, current: &Table) -> Table {
+fn expected_three_way_result(
+    original: &FieldTable,
+    modified: &FieldTable,
+    current: &FieldTable,
+) -> FieldTable {
     let mut result = current.clone();
     result.retain(|place, _| !original.contains_key(place) || modified.contains_key(place));
     result.extend(modified.clone());
     result
 }
 
-fn shape() -> &'static Struct {
+fn pod_shape() -> &'static Struct {
     Struct::named("core.v1.Pod").unwrap()
 }
 
 proptest! {
     #[test]
     fn three_way_agrees_with_the_model(
-        original in fields(), modified in fields(), current in fields(),
+        original in random_fields(), modified in random_fields(), current in random_fields(),
     ) {
-        let patch = three_way(&pod(&original), &pod(&modified), &pod(&current), Some(shape()));
-        let mut patched = pod(&current);
-        apply_strategic(&mut patched, &patch, shape()).unwrap();
-        prop_assert_eq!(table(&patched), model(&original, &modified, &current), "{}", patch);
+        let patch = three_way(&pod_from_table(&original), &pod_from_table(&modified), &pod_from_table(&current), Some(pod_shape()));
+        let mut patched = pod_from_table(&current);
+        apply_strategic(&mut patched, &patch, pod_shape()).unwrap();
+        prop_assert_eq!(table_from_pod(&patched), expected_three_way_result(&original, &modified, &current), "{}", patch);
     }
 
     #[test]
-    fn created_patches_leave_no_difference(from in fields(), to in fields()) {
-        let (from, to) = (pod(&from), pod(&to));
+    fn created_patches_leave_no_difference(from in random_fields(), to in random_fields()) {
+        let from = pod_from_table(&from);
+        let to = pod_from_table(&to);
         let mut merged = from.clone();
         apply_merge(&mut merged, &create_merge(&from, &to));
         prop_assert_eq!(&merged, &to);
         prop_assert_eq!(create_merge(&merged, &to), json!({}));
 
         let mut strategic = from.clone();
-        apply_strategic(&mut strategic, &three_way(&from, &to, &from, Some(shape())), shape()).unwrap();
-        prop_assert_eq!(table(&strategic), table(&to));
-        prop_assert_eq!(three_way(&to, &to, &strategic, Some(shape())), json!({}));
+        apply_strategic(&mut strategic, &three_way(&from, &to, &from, Some(pod_shape())), pod_shape()).unwrap();
+        prop_assert_eq!(table_from_pod(&strategic), table_from_pod(&to));
+        prop_assert_eq!(three_way(&to, &to, &strategic, Some(pod_shape())), json!({}));
     }
 
     #[test]
-    fn json_patch_with_one_operation_per_field(from in fields(), to in fields()) {
+    fn json_patch_with_one_operation_per_field(from in random_fields(), to in random_fields()) {
         // Only labels, since a JSON patch addresses them by name.
-        let labels = |table: &Table| -> Table {
+        let labels = |table: &FieldTable| -> FieldTable {
             let labels = table.iter().filter(|(place, _)| place.starts_with("label/"));
             labels.map(|(place, value)| (place.clone(), value.clone())).collect()
         };
-        let (from, to) = (labels(&from), labels(&to));
+        let from = labels(&from);
+        let to = labels(&to);
         let path = |place: &str| format!("/metadata/labels/{}", place.trim_start_matches("label/"));
         let gone = from.keys().filter(|place| !to.contains_key(*place));
         let operations: Vec<Value> = gone
             .map(|place| json!({ "op": "remove", "path": path(place) }))
             .chain(to.iter().map(|(place, value)| json!({ "op": "add", "path": path(place), "value": value })))
             .collect();
-        let mut patched = pod(&from);
+        let mut patched = pod_from_table(&from);
         apply_json(&mut patched, &json!(operations)).unwrap();
-        prop_assert_eq!(table(&patched), to);
+        prop_assert_eq!(table_from_pod(&patched), to);
     }
 }

@@ -5,15 +5,15 @@ use crate::value::Constant;
 /// One node with its position in the source.
 #[derive(Debug)]
 pub(crate) struct Expr<'s> {
-    pub(crate) kind: Kind<'s>,
+    pub(crate) kind: ExprKind<'s>,
     /// Byte offset of the token that errors point at.
-    pub(crate) at: usize,
+    pub(crate) offset: usize,
     /// Levels of nodes from here down. Bounded, so that recursion over a tree is.
     pub(crate) depth: usize,
 }
 
 #[derive(Debug)]
-pub(crate) enum Kind<'s> {
+pub(crate) enum ExprKind<'s> {
     Literal(Constant),
     Ident(&'s str),
     /// `operand.field` or `operand.?field`.
@@ -32,31 +32,31 @@ pub(crate) enum Kind<'s> {
     And(Vec<Expr<'s>>),
     /// Two or more terms of `||`.
     Or(Vec<Expr<'s>>),
-    List(Vec<Element<'s>>),
-    Map(Vec<Entry<'s>>),
+    List(Vec<ListElement<'s>>),
+    Map(Vec<MapLiteralEntry<'s>>),
     /// `Name{field: value}`.
     Message {
         name: String,
-        fields: Vec<Field<'s>>,
+        fields: Vec<MessageField<'s>>,
     },
 }
 
 /// An element of a list; `?element` takes the value out of an optional.
 #[derive(Debug)]
-pub(crate) struct Element<'s> {
+pub(crate) struct ListElement<'s> {
     pub(crate) value: Expr<'s>,
     pub(crate) optional: bool,
 }
 
 #[derive(Debug)]
-pub(crate) struct Entry<'s> {
+pub(crate) struct MapLiteralEntry<'s> {
     pub(crate) key: Expr<'s>,
     pub(crate) value: Expr<'s>,
     pub(crate) optional: bool,
 }
 
 #[derive(Debug)]
-pub(crate) struct Field<'s> {
+pub(crate) struct MessageField<'s> {
     pub(crate) name: &'s str,
     pub(crate) value: Expr<'s>,
     pub(crate) optional: bool,
@@ -67,8 +67,8 @@ impl<'s> Expr<'s> {
     /// `authorizer.requestResource`.
     pub(crate) fn qualified_name(&self) -> Option<String> {
         match &self.kind {
-            Kind::Ident(name) => Some((*name).to_owned()),
-            Kind::Select { operand, field, optional: false } => {
+            ExprKind::Ident(name) => Some((*name).to_owned()),
+            ExprKind::Select { operand, field, optional: false } => {
                 Some(format!("{}.{field}", operand.qualified_name()?))
             }
             _ => None,
@@ -78,7 +78,7 @@ impl<'s> Expr<'s> {
     /// The name of a plain identifier.
     pub(crate) fn as_ident(&self) -> Option<&'s str> {
         match self.kind {
-            Kind::Ident(name) => Some(name),
+            ExprKind::Ident(name) => Some(name),
             _ => None,
         }
     }

@@ -3,9 +3,9 @@
 use std::fmt;
 use std::sync::Arc;
 
-use crate::check::Checker;
-use crate::functions::{Function, STANDARD};
-use crate::parser::parse;
+use crate::check::TypeChecker;
+use crate::functions::{Function, STANDARD_LIBRARIES};
+use crate::parser::parse_expression;
 use crate::program::Program;
 use crate::types::{Decl, Type};
 
@@ -15,8 +15,8 @@ pub struct Env {
     pub(crate) variables: Vec<(&'static str, Type)>,
     libraries: Vec<&'static [Function]>,
     /// The declared data that sizes are estimated from.
-    pub(crate) root: Option<Arc<Decl>>,
-    pub(crate) messages: bool,
+    pub(crate) root_decl: Option<Arc<Decl>>,
+    pub(crate) allows_messages: bool,
 }
 
 impl Env {
@@ -39,21 +39,22 @@ impl Env {
 
     /// Estimates costs from the sizes that this data can have.
     pub fn with_sizes_of(mut self, root: &Arc<Decl>) -> Env {
-        self.root = Some(Arc::clone(root));
+        self.root_decl = Some(Arc::clone(root));
         self
     }
 
     /// Allows `Object{}` and `JSONPatch{}`, with which policies change objects.
     pub fn with_messages(mut self) -> Env {
-        self.messages = true;
+        self.allows_messages = true;
         self
     }
 
     /// Compiles an expression.
     pub fn compile(&self, source: &str) -> Result<Program, CompileError> {
-        let expr = parse(source).map_err(|error| CompileError::new(source, vec![error]))?;
-        let mut checker = Checker::new(self);
-        let checked = checker.check(&expr);
+        let expr =
+            parse_expression(source).map_err(|error| CompileError::new(source, vec![error]))?;
+        let mut checker = TypeChecker::new(self);
+        let checked = checker.check_expr(&expr);
         if !checker.errors.is_empty() {
             return Err(CompileError::new(source, checker.errors));
         }
@@ -62,16 +63,16 @@ impl Env {
             ty: checked.operand.ty,
             cost: checked.operand.cost,
             depth: expr.depth,
-            reads: checker.reads.into(),
+            is_variable_read: checker.is_variable_read.into(),
         })
     }
 
     /// All functions and operators.
     pub fn all_functions(&self) -> impl Iterator<Item = &'static Function> {
-        STANDARD.iter().chain(&self.libraries).flat_map(|library| library.iter())
+        STANDARD_LIBRARIES.iter().chain(&self.libraries).flat_map(|library| library.iter())
     }
 
-    pub(crate) fn functions(&self, name: &str) -> impl Iterator<Item = &'static Function> {
+    pub(crate) fn functions_named(&self, name: &str) -> impl Iterator<Item = &'static Function> {
         self.all_functions().filter(move |function| function.name == name)
     }
 }
@@ -91,18 +92,18 @@ pub struct CompileError {
 pub(crate) const MAX_ERRORS: usize = 20;
 
 /// Longest line that an error quotes, as upstream.
-const MAX_SNIPPET: usize = 16_384;
+const MAX_SNIPPET_BYTES: usize = 16_384;
 
 impl CompileError {
     fn new(source: &str, mut errors: Vec<(usize, String)>) -> CompileError {
-        errors.sort_by_key(|(at, _)| *at);
-        let shown = errors.iter().take(MAX_ERRORS).map(|(at, message)| {
-            let start = source[..*at].rfind('\n').map_or(0, |end| end + 1);
-            let line = source[..start].matches('\n').count() + 1;
-            let column = source[start..*at].chars().count();
-            let snippet = source[start..].lines().next().unwrap_or_default();
+        errors.sort_by_key(|(offset, _)| *offset);
+        let shown = errors.iter().take(MAX_ERRORS).map(|(offset, message)| {
+            let line_start = source[..*offset].rfind('\n').map_or(0, |end| end + 1);
+            let line = source[..line_start].matches('\n').count() + 1;
+            let column = source[line_start..*offset].chars().count();
+            let snippet = source[line_start..].lines().next().unwrap_or_default();
             let error = format!("ERROR: <input>:{line}:{}: {message}", column + 1);
-            if snippet.len() > MAX_SNIPPET {
+            if snippet.len() > MAX_SNIPPET_BYTES {
                 return error;
             }
             format!("{error}\n | {snippet}\n | {}^", ".".repeat(column))

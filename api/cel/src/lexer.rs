@@ -33,16 +33,16 @@ impl<'s> Lexer<'s> {
     }
 
     /// The next token and its offset.
-    pub(crate) fn next(&mut self) -> Result<(usize, Token<'s>), SyntaxError> {
-        self.skip_blanks();
+    pub(crate) fn next_token(&mut self) -> Result<(usize, Token<'s>), SyntaxError> {
+        self.skip_whitespace_and_comments();
         let start = self.position;
         let rest = &self.source[start..];
         let Some(first) = rest.chars().next() else { return Ok((start, Token::End)) };
         let token = match first {
-            '0'..='9' => self.number()?,
-            '.' if rest[1..].starts_with(|c: char| c.is_ascii_digit()) => self.number()?,
-            '\'' | '"' => self.text("")?,
-            '_' | 'a'..='z' | 'A'..='Z' => self.word()?,
+            '0'..='9' => self.read_number()?,
+            '.' if rest[1..].starts_with(|c: char| c.is_ascii_digit()) => self.read_number()?,
+            '\'' | '"' => self.read_quoted_literal("")?,
+            '_' | 'a'..='z' | 'A'..='Z' => self.read_word()?,
             _ => {
                 let symbol = SYMBOLS.iter().find(|symbol| rest.starts_with(**symbol));
                 let symbol = symbol.ok_or_else(|| {
@@ -55,7 +55,7 @@ impl<'s> Lexer<'s> {
         Ok((start, token))
     }
 
-    fn skip_blanks(&mut self) {
+    fn skip_whitespace_and_comments(&mut self) {
         loop {
             let rest = &self.source[self.position..];
             let trimmed = rest.trim_start_matches([' ', '\t', '\n', '\r', '\x0c']);
@@ -68,14 +68,14 @@ impl<'s> Lexer<'s> {
     }
 
     /// An identifier, or the prefix of a raw string or of bytes.
-    fn word(&mut self) -> Result<Token<'s>, SyntaxError> {
+    fn read_word(&mut self) -> Result<Token<'s>, SyntaxError> {
         let rest = &self.source[self.position..];
         let is_word = |c: char| c.is_ascii_alphanumeric() || c == '_';
         let word = &rest[..rest.find(|c| !is_word(c)).unwrap_or(rest.len())];
         let is_prefix = matches!(word.to_ascii_lowercase().as_str(), "r" | "b" | "rb" | "br");
         if is_prefix && rest[word.len()..].starts_with(['\'', '"']) {
             self.position += word.len();
-            return self.text(word);
+            return self.read_quoted_literal(word);
         }
         self.position += word.len();
         Ok(match word {
@@ -87,25 +87,25 @@ impl<'s> Lexer<'s> {
         })
     }
 
-    fn number(&mut self) -> Result<Token<'s>, SyntaxError> {
+    fn read_number(&mut self) -> Result<Token<'s>, SyntaxError> {
         let start = self.position;
         let rest = &self.source[start..];
         if let Some(hex) = rest.strip_prefix("0x") {
-            let digits = digits(hex, |c| c.is_ascii_hexdigit());
+            let digits = leading_digits(hex, |c| c.is_ascii_hexdigit());
             self.position += 2 + digits.len();
-            return self.integer(start, u64::from_str_radix(digits, 16).ok());
+            return self.finish_integer_token(start, u64::from_str_radix(digits, 16).ok());
         }
-        let mut length = digits(rest, |c| c.is_ascii_digit()).len();
+        let mut length = leading_digits(rest, |c| c.is_ascii_digit()).len();
         let mut is_float = false;
         if let Some(fraction) = rest[length..].strip_prefix('.')
             && fraction.starts_with(|c: char| c.is_ascii_digit())
         {
             is_float = true;
-            length += 1 + digits(fraction, |c| c.is_ascii_digit()).len();
+            length += 1 + leading_digits(fraction, |c| c.is_ascii_digit()).len();
         }
         if let Some(exponent) = rest[length..].strip_prefix(['e', 'E']) {
             let unsigned = exponent.strip_prefix(['+', '-']).unwrap_or(exponent);
-            let power = digits(unsigned, |c| c.is_ascii_digit());
+            let power = leading_digits(unsigned, |c| c.is_ascii_digit());
             if !power.is_empty() {
                 is_float = true;
                 length += 1 + exponent.len() - unsigned.len() + power.len();
@@ -114,7 +114,7 @@ impl<'s> Lexer<'s> {
         self.position += length;
         let number = &rest[..length];
         if !is_float {
-            return self.integer(start, number.parse().ok());
+            return self.finish_integer_token(start, number.parse().ok());
         }
         match number.parse::<f64>() {
             Ok(number) if number.is_finite() => Ok(Token::Literal(Constant::Double(number))),
@@ -122,7 +122,11 @@ impl<'s> Lexer<'s> {
         }
     }
 
-    fn integer(&mut self, start: usize, number: Option<u64>) -> Result<Token<'s>, SyntaxError> {
+    fn finish_integer_token(
+        &mut self,
+        start: usize,
+        number: Option<u64>,
+    ) -> Result<Token<'s>, SyntaxError> {
         let unsigned = self.source[self.position..].starts_with(['u', 'U']);
         self.position += usize::from(unsigned);
         match number {
@@ -134,15 +138,15 @@ impl<'s> Lexer<'s> {
     }
 
     /// A string or bytes literal. `prefix` has been read.
-    fn text(&mut self, prefix: &str) -> Result<Token<'s>, SyntaxError> {
+    fn read_quoted_literal(&mut self, prefix: &str) -> Result<Token<'s>, SyntaxError> {
         let start = self.position;
         let rest = &self.source[start..];
-        let raw = prefix.contains(['r', 'R']);
+        let is_raw = prefix.contains(['r', 'R']);
         let is_bytes = prefix.contains(['b', 'B']);
         let quote = match &rest[..1] {
             "'" if rest.starts_with("'''") => "'''",
             "\"" if rest.starts_with("\"\"\"") => "\"\"\"",
-            one => one,
+            quote_character => quote_character,
         };
         let unterminated = || (start, "Syntax error: string literal is not terminated".to_owned());
         let mut content = Vec::new();
@@ -161,18 +165,18 @@ impl<'s> Lexer<'s> {
                     inside = inside.strip_prefix('\n').unwrap_or(inside);
                     content.push(b'\n');
                 }
-                '\\' if !raw => {
-                    inside = unescape(inside, is_bytes, &mut content)
+                '\\' if !is_raw => {
+                    inside = decode_escape_sequence(inside, is_bytes, &mut content)
                         .ok_or_else(|| (start, "Syntax error: unable to unescape string".into()))?;
                 }
                 // A raw literal keeps the backslash, which still guards a quote.
                 '\\' => {
                     content.push(b'\\');
-                    let guarded = inside.chars().next().ok_or_else(unterminated)?;
-                    push(guarded, &mut content);
-                    inside = &inside[guarded.len_utf8()..];
+                    let escaped = inside.chars().next().ok_or_else(unterminated)?;
+                    push_utf8(escaped, &mut content);
+                    inside = &inside[escaped.len_utf8()..];
                 }
-                _ => push(next, &mut content),
+                _ => push_utf8(next, &mut content),
             }
         }
         if is_bytes {
@@ -183,16 +187,20 @@ impl<'s> Lexer<'s> {
     }
 }
 
-fn digits(text: &str, is_digit: fn(&char) -> bool) -> &str {
+fn leading_digits(text: &str, is_digit: fn(&char) -> bool) -> &str {
     &text[..text.find(|c| !is_digit(&c)).unwrap_or(text.len())]
 }
 
-fn push(c: char, content: &mut Vec<u8>) {
+fn push_utf8(c: char, content: &mut Vec<u8>) {
     content.extend_from_slice(c.encode_utf8(&mut [0; 4]).as_bytes());
 }
 
 /// Appends what an escape sequence stands for, and returns the text after it.
-fn unescape<'s>(text: &'s str, is_bytes: bool, content: &mut Vec<u8>) -> Option<&'s str> {
+fn decode_escape_sequence<'s>(
+    text: &'s str,
+    is_bytes: bool,
+    content: &mut Vec<u8>,
+) -> Option<&'s str> {
     let kind = text.chars().next()?;
     let after = &text[kind.len_utf8()..];
     let plain = match kind {
@@ -204,10 +212,10 @@ fn unescape<'s>(text: &'s str, is_bytes: bool, content: &mut Vec<u8>) -> Option<
         't' => b'\t',
         'v' => 11,
         '\\' | '\'' | '"' | '`' | '?' => kind as u8,
-        'x' | 'X' => return code(after, 2, 16, is_bytes, content),
-        'u' if !is_bytes => return code(after, 4, 16, false, content),
-        'U' if !is_bytes => return code(after, 8, 16, false, content),
-        '0'..='3' => return code(text, 3, 8, is_bytes, content),
+        'x' | 'X' => return decode_numeric_escape(after, 2, 16, is_bytes, content),
+        'u' if !is_bytes => return decode_numeric_escape(after, 4, 16, false, content),
+        'U' if !is_bytes => return decode_numeric_escape(after, 8, 16, false, content),
+        '0'..='3' => return decode_numeric_escape(text, 3, 8, is_bytes, content),
         _ => return None,
     };
     content.push(plain);
@@ -215,7 +223,7 @@ fn unescape<'s>(text: &'s str, is_bytes: bool, content: &mut Vec<u8>) -> Option<
 }
 
 /// A character, or in bytes a byte, that is written as a number.
-fn code<'s>(
+fn decode_numeric_escape<'s>(
     text: &'s str,
     length: usize,
     radix: u32,
@@ -227,7 +235,7 @@ fn code<'s>(
     if is_byte {
         content.push(u8::try_from(number).ok()?);
     } else {
-        push(char::from_u32(number)?, content);
+        push_utf8(char::from_u32(number)?, content);
     }
     Some(&text[length..])
 }

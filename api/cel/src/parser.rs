@@ -1,6 +1,6 @@
 //! Parser: turns the source of an expression into a tree of bounded depth.
 
-use crate::ast::{Element, Entry, Expr, Field, Kind};
+use crate::ast::{Expr, ExprKind, ListElement, MapLiteralEntry, MessageField};
 use crate::lexer::{Lexer, SyntaxError, Token};
 use crate::value::Constant;
 
@@ -12,7 +12,7 @@ const MAX_DEPTH: usize = 100;
 const MAX_LENGTH: usize = 100_000;
 
 /// Words that may not name a variable.
-pub(crate) const RESERVED: [&str; 17] = [
+pub(crate) const RESERVED_WORDS: [&str; 17] = [
     "as",
     "break",
     "const",
@@ -33,7 +33,7 @@ pub(crate) const RESERVED: [&str; 17] = [
 ];
 
 /// Binary operators except `&&` and `||`, with their precedence and function.
-const BINARY: [(&str, u8, &str); 12] = [
+const BINARY_OPERATORS: [(&str, u8, &str); 12] = [
     ("==", 1, "_==_"),
     ("!=", 1, "_!=_"),
     ("<", 1, "_<_"),
@@ -49,18 +49,18 @@ const BINARY: [(&str, u8, &str); 12] = [
 ];
 
 /// Parses a whole expression.
-pub(crate) fn parse(source: &str) -> Result<Expr<'_>, SyntaxError> {
+pub(crate) fn parse_expression(source: &str) -> Result<Expr<'_>, SyntaxError> {
     // A character has at most four bytes, so that counting is rarely needed.
     if source.len() > MAX_LENGTH && source.chars().count() > MAX_LENGTH {
         return Err((0, format!("expression code point size exceeds limit: {MAX_LENGTH}")));
     }
     let mut lexer = Lexer::new(source);
-    let (at, token) = lexer.next()?;
-    let mut parser = Parser { lexer, at, token, nesting: 0 };
-    let expr = parser.expression()?;
+    let (offset, token) = lexer.next_token()?;
+    let mut parser = Parser { lexer, token_offset: offset, token, nesting: 0 };
+    let expr = parser.parse_conditional()?;
     match parser.token {
         Token::End => Ok(expr),
-        _ => Err(parser.unexpected("end of expression")),
+        _ => Err(parser.unexpected_token_error("end of expression")),
     }
 }
 
@@ -68,33 +68,37 @@ struct Parser<'s> {
     lexer: Lexer<'s>,
     /// The next token and its offset.
     token: Token<'s>,
-    at: usize,
+    token_offset: usize,
     /// Expressions around the current one.
     nesting: usize,
 }
 
-type Parsed<'s> = Result<Expr<'s>, SyntaxError>;
+type ParseResult<'s> = Result<Expr<'s>, SyntaxError>;
 
 impl<'s> Parser<'s> {
-    fn advance(&mut self) -> Result<Token<'s>, SyntaxError> {
-        let (at, token) = self.lexer.next()?;
-        self.at = at;
+    fn consume_token(&mut self) -> Result<Token<'s>, SyntaxError> {
+        let (offset, token) = self.lexer.next_token()?;
+        self.token_offset = offset;
         Ok(std::mem::replace(&mut self.token, token))
     }
 
-    fn take(&mut self, symbol: &str) -> Result<bool, SyntaxError> {
-        let found = matches!(self.token, Token::Symbol(next) if next == symbol);
-        if found {
-            self.advance()?;
+    fn consume_if_symbol(&mut self, symbol: &str) -> Result<bool, SyntaxError> {
+        let is_match = matches!(self.token, Token::Symbol(next) if next == symbol);
+        if is_match {
+            self.consume_token()?;
         }
-        Ok(found)
+        Ok(is_match)
     }
 
-    fn expect(&mut self, symbol: &str) -> Result<(), SyntaxError> {
-        if self.take(symbol)? { Ok(()) } else { Err(self.unexpected(&format!("'{symbol}'"))) }
+    fn expect_symbol(&mut self, symbol: &str) -> Result<(), SyntaxError> {
+        if self.consume_if_symbol(symbol)? {
+            Ok(())
+        } else {
+            Err(self.unexpected_token_error(&format!("'{symbol}'")))
+        }
     }
 
-    fn unexpected(&self, expected: &str) -> SyntaxError {
+    fn unexpected_token_error(&self, expected: &str) -> SyntaxError {
         let found = match &self.token {
             Token::End => "<EOF>".to_owned(),
             Token::Ident(name) => (*name).to_owned(),
@@ -102,26 +106,25 @@ impl<'s> Parser<'s> {
             Token::Integer(number) => number.to_string(),
             Token::Literal(_) => "literal".to_owned(),
         };
-        (self.at, format!("Syntax error: mismatched input '{found}' expecting {expected}"))
+        (
+            self.token_offset,
+            format!("Syntax error: mismatched input '{found}' expecting {expected}"),
+        )
     }
 
     /// An expression, with `condition ? a : b` at the top.
-    fn expression(&mut self) -> Parsed<'s> {
+    fn parse_conditional(&mut self) -> ParseResult<'s> {
         self.nesting += 1;
         if self.nesting > MAX_DEPTH {
-            return Err(too_deep(self.at));
+            return Err(recursion_limit_error(self.token_offset));
         }
-        let condition = self.terms("||", Kind::Or, |parser| {
-            parser.terms("&&", Kind::And, |parser| parser.binary(1))
-        })?;
-        let at = self.at;
-        let expr = if self.take("?")? {
-            let yes = self.terms("||", Kind::Or, |parser| {
-                parser.terms("&&", Kind::And, |parser| parser.binary(1))
-            })?;
-            self.expect(":")?;
-            let no = self.expression()?;
-            call(at, "_?_:_", None, vec![condition, yes, no])?
+        let condition = self.parse_logical_or()?;
+        let offset = self.token_offset;
+        let expr = if self.consume_if_symbol("?")? {
+            let if_true = self.parse_logical_or()?;
+            self.expect_symbol(":")?;
+            let if_false = self.parse_conditional()?;
+            new_call_node(offset, "_?_:_", None, vec![condition, if_true, if_false])?
         } else {
             condition
         };
@@ -129,46 +132,54 @@ impl<'s> Parser<'s> {
         Ok(expr)
     }
 
+    fn parse_logical_or(&mut self) -> ParseResult<'s> {
+        self.parse_logical_terms("||", ExprKind::Or, Self::parse_logical_and)
+    }
+
+    fn parse_logical_and(&mut self) -> ParseResult<'s> {
+        self.parse_logical_terms("&&", ExprKind::And, |parser| parser.parse_binary_operators(1))
+    }
     /// Terms joined by `&&` or `||`. However many there are, they nest once.
-    fn terms(
+    fn parse_logical_terms(
         &mut self,
         symbol: &str,
-        kind: fn(Vec<Expr<'s>>) -> Kind<'s>,
-        term: fn(&mut Self) -> Parsed<'s>,
-    ) -> Parsed<'s> {
-        let first = term(self)?;
-        let at = self.at;
-        if !self.take(symbol)? {
+        kind: fn(Vec<Expr<'s>>) -> ExprKind<'s>,
+        parse_term: fn(&mut Self) -> ParseResult<'s>,
+    ) -> ParseResult<'s> {
+        let first = parse_term(self)?;
+        let offset = self.token_offset;
+        if !self.consume_if_symbol(symbol)? {
             return Ok(first);
         }
-        let mut terms = vec![first, term(self)?];
-        while self.take(symbol)? {
-            terms.push(term(self)?);
+        let mut terms = vec![first, parse_term(self)?];
+        while self.consume_if_symbol(symbol)? {
+            terms.push(parse_term(self)?);
         }
-        let depth = deepest(&terms);
-        node(at, depth, kind(terms))
+        let depth = greatest_depth(&terms);
+        new_node_within_depth_limit(offset, depth, kind(terms))
     }
 
     /// Binary operators of at least this precedence; all are left-associative.
-    fn binary(&mut self, precedence: u8) -> Parsed<'s> {
-        let mut left = self.unary()?;
+    fn parse_binary_operators(&mut self, precedence: u8) -> ParseResult<'s> {
+        let mut left = self.parse_unary_operators()?;
         while let Token::Symbol(symbol) = self.token
-            && let Some((_, level, function)) =
-                BINARY.iter().find(|(name, level, _)| *name == symbol && *level >= precedence)
+            && let Some((_, level, function)) = BINARY_OPERATORS
+                .iter()
+                .find(|(name, level, _)| *name == symbol && *level >= precedence)
         {
-            let at = self.at;
-            self.advance()?;
-            let right = self.binary(level + 1)?;
-            left = call(at, function, None, vec![left, right])?;
+            let offset = self.token_offset;
+            self.consume_token()?;
+            let right = self.parse_binary_operators(level + 1)?;
+            left = new_call_node(offset, function, None, vec![left, right])?;
         }
         Ok(left)
     }
 
-    fn unary(&mut self) -> Parsed<'s> {
+    fn parse_unary_operators(&mut self) -> ParseResult<'s> {
         for (symbol, function) in [("!", "!_"), ("-", "-_")] {
-            let at = self.at;
+            let offset = self.token_offset;
             let mut count = 0;
-            while self.take(symbol)? {
+            while self.consume_if_symbol(symbol)? {
                 count += 1;
             }
             if count == 0 {
@@ -177,199 +188,216 @@ impl<'s> Parser<'s> {
             if symbol == "-"
                 && let Token::Integer(number) = self.token
             {
-                self.advance()?;
+                self.consume_token()?;
                 let negative = 0i64.checked_sub_unsigned(number);
                 let number = if count % 2 == 1 { negative } else { i64::try_from(number).ok() };
-                let number = number.ok_or((at, "invalid int literal".to_owned()))?;
-                return self.members(node(at, 0, Kind::Literal(Constant::Int(number)))?);
+                let number = number.ok_or((offset, "invalid int literal".to_owned()))?;
+                return self.parse_member_accesses(new_node_within_depth_limit(
+                    offset,
+                    0,
+                    ExprKind::Literal(Constant::Int(number)),
+                )?);
             }
             self.nesting += 1;
             if self.nesting > MAX_DEPTH {
-                return Err(too_deep(at));
+                return Err(recursion_limit_error(offset));
             }
-            let operand = self.unary()?;
+            let operand = self.parse_unary_operators()?;
             self.nesting -= 1;
             // An even number of signs cancels out.
             return if count % 2 == 0 {
                 Ok(operand)
             } else {
-                call(at, function, None, vec![operand])
+                new_call_node(offset, function, None, vec![operand])
             };
         }
-        let primary = self.primary()?;
-        self.members(primary)
+        let primary = self.parse_primary_expression()?;
+        self.parse_member_accesses(primary)
     }
 
     /// Selections, indexes, method calls and message literals after `operand`.
-    fn members(&mut self, mut operand: Expr<'s>) -> Parsed<'s> {
+    fn parse_member_accesses(&mut self, mut operand: Expr<'s>) -> ParseResult<'s> {
         loop {
-            let at = self.at;
-            if self.take(".")? {
-                let optional = self.take("?")?;
-                let field = self.name()?;
-                let open = self.at;
-                if !optional && self.take("(")? {
-                    let args = self.arguments(")")?;
-                    operand = call(open, field, Some(operand), args)?;
+            let offset = self.token_offset;
+            if self.consume_if_symbol(".")? {
+                let optional = self.consume_if_symbol("?")?;
+                let field = self.expect_identifier()?;
+                let parenthesis_offset = self.token_offset;
+                if !optional && self.consume_if_symbol("(")? {
+                    let args = self.parse_arguments(")")?;
+                    operand = new_call_node(parenthesis_offset, field, Some(operand), args)?;
                 } else {
                     let depth = operand.depth;
-                    let operand_of = Kind::Select { operand: Box::new(operand), field, optional };
-                    operand = node(at, depth, operand_of)?;
+                    let selection =
+                        ExprKind::Select { operand: Box::new(operand), field, optional };
+                    operand = new_node_within_depth_limit(offset, depth, selection)?;
                 }
-            } else if self.take("[")? {
-                let function = if self.take("?")? { "_[?_]" } else { "_[_]" };
-                let index = self.expression()?;
-                self.expect("]")?;
-                operand = call(at, function, None, vec![operand, index])?;
+            } else if self.consume_if_symbol("[")? {
+                let function = if self.consume_if_symbol("?")? { "_[?_]" } else { "_[_]" };
+                let index = self.parse_conditional()?;
+                self.expect_symbol("]")?;
+                operand = new_call_node(offset, function, None, vec![operand, index])?;
             } else if matches!(self.token, Token::Symbol("{"))
                 && let Some(name) = operand.qualified_name()
             {
-                self.advance()?;
-                operand = self.message(at, name)?;
+                self.consume_token()?;
+                operand = self.parse_message_literal(offset, name)?;
             } else {
                 return Ok(operand);
             }
         }
     }
 
-    fn name(&mut self) -> Result<&'s str, SyntaxError> {
+    fn expect_identifier(&mut self) -> Result<&'s str, SyntaxError> {
         match self.token {
             Token::Ident(name) => {
-                self.advance()?;
+                self.consume_token()?;
                 Ok(name)
             }
-            _ => Err(self.unexpected("IDENTIFIER")),
+            _ => Err(self.unexpected_token_error("IDENTIFIER")),
         }
     }
 
     /// Expressions up to the closing bracket.
-    fn arguments(&mut self, close: &str) -> Result<Vec<Expr<'s>>, SyntaxError> {
+    fn parse_arguments(&mut self, close: &str) -> Result<Vec<Expr<'s>>, SyntaxError> {
         let mut args = Vec::new();
-        while !self.take(close)? {
-            args.push(self.expression()?);
-            if !self.take(",")? {
-                self.expect(close)?;
+        while !self.consume_if_symbol(close)? {
+            args.push(self.parse_conditional()?);
+            if !self.consume_if_symbol(",")? {
+                self.expect_symbol(close)?;
                 break;
             }
         }
         Ok(args)
     }
 
-    fn primary(&mut self) -> Parsed<'s> {
-        let at = self.at;
-        match self.advance()? {
-            Token::Literal(constant) => node(at, 0, Kind::Literal(constant)),
+    fn parse_primary_expression(&mut self) -> ParseResult<'s> {
+        let offset = self.token_offset;
+        match self.consume_token()? {
+            Token::Literal(constant) => {
+                new_node_within_depth_limit(offset, 0, ExprKind::Literal(constant))
+            }
             Token::Integer(number) => match i64::try_from(number) {
-                Ok(number) => node(at, 0, Kind::Literal(Constant::Int(number))),
-                Err(_) => Err((at, "invalid int literal".into())),
+                Ok(number) => {
+                    new_node_within_depth_limit(offset, 0, ExprKind::Literal(Constant::Int(number)))
+                }
+                Err(_) => Err((offset, "invalid int literal".into())),
             },
             Token::Symbol("(") => {
-                let inner = self.expression()?;
-                self.expect(")")?;
+                let inner = self.parse_conditional()?;
+                self.expect_symbol(")")?;
                 Ok(inner)
             }
-            Token::Symbol("[") => self.list(at),
-            Token::Symbol("{") => self.map(at),
+            Token::Symbol("[") => self.parse_list_literal(offset),
+            Token::Symbol("{") => self.parse_map_literal(offset),
             // A leading dot asks for the outermost scope, which is the only one.
             Token::Symbol(".") => {
-                let name = self.name()?;
-                self.ident(at, name)
+                let name = self.expect_identifier()?;
+                self.parse_identifier_or_call(offset, name)
             }
-            Token::Ident(name) => self.ident(at, name),
+            Token::Ident(name) => self.parse_identifier_or_call(offset, name),
             token => {
                 self.token = token;
-                self.at = at;
-                Err(self.unexpected("an expression"))
+                self.token_offset = offset;
+                Err(self.unexpected_token_error("an expression"))
             }
         }
     }
 
-    fn ident(&mut self, at: usize, name: &'s str) -> Parsed<'s> {
-        if RESERVED.contains(&name) {
-            return Err((at, format!("reserved identifier: {name}")));
+    fn parse_identifier_or_call(&mut self, offset: usize, name: &'s str) -> ParseResult<'s> {
+        if RESERVED_WORDS.contains(&name) {
+            return Err((offset, format!("reserved identifier: {name}")));
         }
-        let open = self.at;
-        if self.take("(")? {
-            let args = self.arguments(")")?;
-            return call(open, name, None, args);
+        let parenthesis_offset = self.token_offset;
+        if self.consume_if_symbol("(")? {
+            let args = self.parse_arguments(")")?;
+            return new_call_node(parenthesis_offset, name, None, args);
         }
-        node(at, 0, Kind::Ident(name))
+        new_node_within_depth_limit(offset, 0, ExprKind::Ident(name))
     }
 
-    fn list(&mut self, at: usize) -> Parsed<'s> {
+    fn parse_list_literal(&mut self, offset: usize) -> ParseResult<'s> {
         let mut elements = Vec::new();
         let mut depth = 0;
-        while !self.take("]")? {
-            let optional = self.take("?")?;
-            let value = self.expression()?;
+        while !self.consume_if_symbol("]")? {
+            let optional = self.consume_if_symbol("?")?;
+            let value = self.parse_conditional()?;
             depth = depth.max(value.depth);
-            elements.push(Element { value, optional });
-            if !self.take(",")? {
-                self.expect("]")?;
+            elements.push(ListElement { value, optional });
+            if !self.consume_if_symbol(",")? {
+                self.expect_symbol("]")?;
                 break;
             }
         }
-        node(at, depth, Kind::List(elements))
+        new_node_within_depth_limit(offset, depth, ExprKind::List(elements))
     }
 
-    fn map(&mut self, at: usize) -> Parsed<'s> {
+    fn parse_map_literal(&mut self, offset: usize) -> ParseResult<'s> {
         let mut entries = Vec::new();
         let mut depth = 0;
-        while !self.take("}")? {
-            let optional = self.take("?")?;
-            let key = self.expression()?;
-            self.expect(":")?;
-            let value = self.expression()?;
+        while !self.consume_if_symbol("}")? {
+            let optional = self.consume_if_symbol("?")?;
+            let key = self.parse_conditional()?;
+            self.expect_symbol(":")?;
+            let value = self.parse_conditional()?;
             depth = depth.max(key.depth).max(value.depth);
-            entries.push(Entry { key, value, optional });
-            if !self.take(",")? {
-                self.expect("}")?;
+            entries.push(MapLiteralEntry { key, value, optional });
+            if !self.consume_if_symbol(",")? {
+                self.expect_symbol("}")?;
                 break;
             }
         }
-        node(at, depth, Kind::Map(entries))
+        new_node_within_depth_limit(offset, depth, ExprKind::Map(entries))
     }
 
-    fn message(&mut self, at: usize, name: String) -> Parsed<'s> {
+    fn parse_message_literal(&mut self, offset: usize, name: String) -> ParseResult<'s> {
         let mut fields = Vec::new();
         let mut depth = 0;
-        while !self.take("}")? {
-            let optional = self.take("?")?;
-            let field = self.name()?;
-            self.expect(":")?;
-            let value = self.expression()?;
+        while !self.consume_if_symbol("}")? {
+            let optional = self.consume_if_symbol("?")?;
+            let field = self.expect_identifier()?;
+            self.expect_symbol(":")?;
+            let value = self.parse_conditional()?;
             depth = depth.max(value.depth);
-            fields.push(Field { name: field, value, optional });
-            if !self.take(",")? {
-                self.expect("}")?;
+            fields.push(MessageField { name: field, value, optional });
+            if !self.consume_if_symbol(",")? {
+                self.expect_symbol("}")?;
                 break;
             }
         }
-        node(at, depth, Kind::Message { name, fields })
+        new_node_within_depth_limit(offset, depth, ExprKind::Message { name, fields })
     }
 }
 
-fn deepest(exprs: &[Expr<'_>]) -> usize {
+fn greatest_depth(exprs: &[Expr<'_>]) -> usize {
     exprs.iter().map(|expr| expr.depth).max().unwrap_or(0)
 }
 
-fn call<'s>(
-    at: usize,
+fn new_call_node<'s>(
+    offset: usize,
     function: &'s str,
     target: Option<Expr<'s>>,
     args: Vec<Expr<'s>>,
-) -> Parsed<'s> {
-    let depth = deepest(&args).max(target.as_ref().map_or(0, |target| target.depth));
-    node(at, depth, Kind::Call { function, target: target.map(Box::new), args })
+) -> ParseResult<'s> {
+    let depth = greatest_depth(&args).max(target.as_ref().map_or(0, |target| target.depth));
+    new_node_within_depth_limit(
+        offset,
+        depth,
+        ExprKind::Call { function, target: target.map(Box::new), args },
+    )
 }
 
-fn node(at: usize, depth_below: usize, kind: Kind<'_>) -> Parsed<'_> {
+fn new_node_within_depth_limit(
+    offset: usize,
+    depth_below: usize,
+    kind: ExprKind<'_>,
+) -> ParseResult<'_> {
     if depth_below >= MAX_DEPTH {
-        return Err(too_deep(at));
+        return Err(recursion_limit_error(offset));
     }
-    Ok(Expr { kind, at, depth: depth_below + 1 })
+    Ok(Expr { kind, offset, depth: depth_below + 1 })
 }
 
-fn too_deep(at: usize) -> SyntaxError {
-    (at, format!("expression recursion limit exceeded: {MAX_DEPTH}"))
+fn recursion_limit_error(offset: usize) -> SyntaxError {
+    (offset, format!("expression recursion limit exceeded: {MAX_DEPTH}"))
 }

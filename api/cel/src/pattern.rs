@@ -12,14 +12,14 @@ use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use regex::{Regex, RegexBuilder};
 use regex_syntax::ast::parse::ParserBuilder;
 
-use crate::pattern_effort::Effort;
+use crate::pattern_effort::CompileEffort;
 
 /// States of the automaton. `[a-z]{1,63}` has 63; each takes some memory, and each
 /// may be visited for every character of a text.
 const MAX_STATES: usize = 20_000;
 
 /// States of a class such as `\pL`.
-const UNICODE_CLASS: usize = 300;
+const UNICODE_CLASS_STATES: usize = 300;
 
 /// Bytes of a translated pattern. Its syntax tree is up to 200 times as large.
 const MAX_LENGTH: usize = 512 << 10;
@@ -42,7 +42,7 @@ pub struct Pattern {
     source: Box<str>,
     translated: Box<str>,
     states: usize,
-    effort: Effort,
+    effort: CompileEffort,
     regex: OnceLock<Option<Regex>>,
 }
 
@@ -51,14 +51,14 @@ impl Pattern {
     pub fn new(source: &str) -> Result<Pattern, String> {
         let pattern = Pattern::sized(source)?;
         // Compiling finds all errors. The result would take memory until its first use.
-        pattern.compile()?;
+        pattern.compile_regex()?;
         Ok(pattern)
     }
 
     /// Reads a regular expression without compiling it, which finds its size and some
     /// errors. One with further errors matches nothing.
     pub fn sized(source: &str) -> Result<Pattern, String> {
-        Ok(Pattern::read(source)?.0)
+        Ok(Pattern::translate_and_parse(source)?.0)
     }
 
     /// As [`Pattern::sized`], but one with any error matches nothing. A stored pattern may be
@@ -68,21 +68,22 @@ impl Pattern {
             source: source.into(),
             translated: "".into(),
             states: 0,
-            effort: Effort { weight: 0, work: 0 },
+            effort: CompileEffort { weight: 0, work: 0 },
             regex: OnceLock::from(None),
         })
     }
 
     /// The pattern and its syntax error, if it has one.
-    fn read(source: &str) -> Result<(Pattern, Option<String>), String> {
-        let (translated, states) =
-            Translator::new(source).run().map_err(|reason| failure(source, reason))?;
+    fn translate_and_parse(source: &str) -> Result<(Pattern, Option<String>), String> {
+        let (translated, states) = GoSyntaxTranslator::new(source)
+            .translate()
+            .map_err(|reason| regexp_error_message(source, reason))?;
         if translated.len() > MAX_LENGTH {
-            return Err(failure(source, SyntaxError::TooLarge));
+            return Err(regexp_error_message(source, SyntaxError::TooLarge));
         }
         let tree = ParserBuilder::new().nest_limit(MAX_NESTING).build().parse(&translated);
-        let effort = Effort::of(tree.as_ref().ok(), translated.len());
-        let error = tree.err().map(|err| failure(source, err.kind()));
+        let effort = CompileEffort::estimate(tree.as_ref().ok(), translated.len());
+        let error = tree.err().map(|err| regexp_error_message(source, err.kind()));
         let source = source.into();
         let translated = translated.into();
         Ok((Pattern { source, translated, states, effort, regex: OnceLock::new() }, error))
@@ -90,22 +91,25 @@ impl Pattern {
 
     /// Checks the syntax alone, in time by the length. A request can have a hundred thousand
     /// literals, and compiling a short one can take milliseconds.
-    pub(crate) fn parsed(source: &str) -> Result<Pattern, String> {
-        let (pattern, error) = Pattern::read(source)?;
-        error.map_or(Ok(pattern), Err)
+    pub(crate) fn parse_without_compiling(source: &str) -> Result<Pattern, String> {
+        let (pattern, error) = Pattern::translate_and_parse(source)?;
+        match error {
+            Some(message) => Err(message),
+            None => Ok(pattern),
+        }
     }
 
     /// Compiles now, for use at once.
-    pub(crate) fn compiled(self) -> Result<Pattern, String> {
-        self.keep(Some(self.compile()?));
+    pub(crate) fn into_compiled(self) -> Result<Pattern, String> {
+        self.keep_compiled_regex(Some(self.compile_regex()?));
         Ok(self)
     }
 
-    fn compile(&self) -> Result<Regex, String> {
-        build(&self.translated).map_err(|err| {
+    fn compile_regex(&self) -> Result<Regex, String> {
+        build_regex_with_limits(&self.translated).map_err(|err| {
             let reason = err.to_string();
             let reason = reason.lines().last().unwrap_or_default();
-            failure(&self.source, reason.strip_prefix("error: ").unwrap_or(reason))
+            regexp_error_message(&self.source, reason.strip_prefix("error: ").unwrap_or(reason))
         })
     }
 
@@ -116,7 +120,7 @@ impl Pattern {
 
     /// Whether the pattern matches anywhere in the text.
     pub fn is_match(&self, text: &str) -> bool {
-        self.regex().is_some_and(|regex| regex.is_match(text))
+        self.get_or_compile_regex().is_some_and(|regex| regex.is_match(text))
     }
 
     /// Its size: the states of its automaton, about.
@@ -135,21 +139,24 @@ impl Pattern {
     }
 
     /// `None` if it does not compile, which only `new` rules out.
-    pub(crate) fn regex(&self) -> Option<Cow<'_, Regex>> {
+    pub(crate) fn get_or_compile_regex(&self) -> Option<Cow<'_, Regex>> {
         match self.regex.get() {
-            Some(kept) => kept.as_ref().map(Cow::Borrowed),
-            None if self.has_room() => self.keep(self.compile().ok()).map(Cow::Borrowed),
-            None => self.compile().ok().map(Cow::Owned),
+            Some(compiled) => compiled.as_ref().map(Cow::Borrowed),
+            None if self.has_room_to_stay_compiled() => {
+                self.keep_compiled_regex(self.compile_regex().ok()).map(Cow::Borrowed)
+            }
+            None => self.compile_regex().ok().map(Cow::Owned),
         }
     }
 
     /// Whether the pattern can stay compiled. Large ones leave half of the room to the others.
-    fn has_room(&self) -> bool {
-        let share = if self.effort.weight > MAX_KEPT_WEIGHT / 200 { 2 } else { 1 };
-        KEPT_WEIGHT.load(Relaxed) < MAX_KEPT_WEIGHT / share
+    fn has_room_to_stay_compiled(&self) -> bool {
+        let is_large = self.effort.weight > MAX_KEPT_WEIGHT / 200;
+        let limit = if is_large { MAX_KEPT_WEIGHT / 2 } else { MAX_KEPT_WEIGHT };
+        KEPT_WEIGHT.load(Relaxed) < limit
     }
 
-    fn keep(&self, regex: Option<Regex>) -> Option<&Regex> {
+    fn keep_compiled_regex(&self, regex: Option<Regex>) -> Option<&Regex> {
         if self.regex.set(regex).is_ok() {
             KEPT_WEIGHT.fetch_add(self.effort.weight, Relaxed);
         }
@@ -165,11 +172,11 @@ impl Drop for Pattern {
     }
 }
 
-fn failure(source: &str, reason: impl Display) -> String {
+fn regexp_error_message(source: &str, reason: impl Display) -> String {
     format!("error parsing regexp: {reason}: `{source}`")
 }
 
-fn build(pattern: &str) -> Result<Regex, regex::Error> {
+fn build_regex_with_limits(pattern: &str) -> Result<Regex, regex::Error> {
     RegexBuilder::new(pattern)
         .size_limit(4 << 20)
         .dfa_size_limit(1 << 18)
@@ -197,77 +204,81 @@ enum SyntaxError {
 }
 
 /// Copies a pattern and counts its states on the way.
-struct Translator<'s> {
-    rest: &'s str,
-    out: String,
+struct GoSyntaxTranslator<'s> {
+    unread: &'s str,
+    translated: String,
     /// For each open group the states so far and those of its last element.
     groups: Vec<(usize, usize)>,
 }
 
-impl<'s> Translator<'s> {
+impl<'s> GoSyntaxTranslator<'s> {
     fn new(source: &'s str) -> Self {
-        Translator { rest: source, out: String::with_capacity(source.len()), groups: vec![(0, 0)] }
+        GoSyntaxTranslator {
+            unread: source,
+            translated: String::with_capacity(source.len()),
+            groups: vec![(0, 0)],
+        }
     }
 
-    fn run(mut self) -> Result<(String, usize), SyntaxError> {
-        while let Some(next) = self.next() {
+    fn translate(mut self) -> Result<(String, usize), SyntaxError> {
+        while let Some(next) = self.next_char() {
             match next {
-                '\\' => self.escape(false)?,
-                '[' => self.class()?,
+                '\\' => self.translate_escape(false)?,
+                '[' => self.translate_character_class()?,
                 '(' => {
-                    self.out.push('(');
-                    self.group_header();
+                    self.translated.push('(');
+                    self.copy_group_header();
                     self.groups.push((0, 0));
                 }
                 ')' => {
-                    self.out.push(')');
+                    self.translated.push(')');
                     let (states, last) = self.groups.pop().unwrap_or_default();
                     if self.groups.is_empty() {
                         return Err(SyntaxError::Parenthesis);
                     }
-                    self.element(states.saturating_add(last).saturating_add(1))?;
+                    self.count_element_states(states.saturating_add(last).saturating_add(1))?;
                 }
-                '{' => match repetition(self.rest) {
-                    Some((most, length)) => {
-                        if most > MAX_REPEAT {
+                '{' => match parse_repetition_count(self.unread) {
+                    Some((max_count, length)) => {
+                        if max_count > MAX_REPEAT {
                             return Err(SyntaxError::RepeatCount);
                         }
-                        self.out.push('{');
-                        self.out.push_str(&self.rest[..length]);
-                        self.rest = &self.rest[length..];
+                        self.translated.push('{');
+                        self.translated.push_str(&self.unread[..length]);
+                        self.unread = &self.unread[length..];
                         if let Some((_, last)) = self.groups.last_mut() {
-                            *last = last.saturating_mul(most.max(1));
+                            *last = last.saturating_mul(max_count.max(1));
                         }
-                        self.element(0)?;
+                        self.count_element_states(0)?;
                     }
                     None => {
-                        self.out.push_str("\\{");
-                        self.element(1)?;
+                        self.translated.push_str("\\{");
+                        self.count_element_states(1)?;
                     }
                 },
                 '}' => {
-                    self.out.push_str("\\}");
-                    self.element(1)?;
+                    self.translated.push_str("\\}");
+                    self.count_element_states(1)?;
                 }
-                '*' | '+' | '?' | '|' | '^' | '$' => self.out.push(next),
+                '*' | '+' | '?' | '|' | '^' | '$' => self.translated.push(next),
                 _ => {
-                    self.out.push(next);
-                    self.element(if next == '.' { 4 } else { 1 })?;
+                    self.translated.push(next);
+                    self.count_element_states(if next == '.' { 4 } else { 1 })?;
                 }
             }
         }
         let states = self.groups.iter().map(|(states, last)| states.saturating_add(*last)).sum();
-        Ok((self.out, states))
+        Ok((self.translated, states))
     }
 
-    fn next(&mut self) -> Option<char> {
-        let next = self.rest.chars().next()?;
-        self.rest = &self.rest[next.len_utf8()..];
+    fn next_char(&mut self) -> Option<char> {
+        let next = self.unread.chars().next()?;
+        self.unread = &self.unread[next.len_utf8()..];
         Some(next)
     }
 
     /// Counts an element; 0 ends the one before, which was repeated.
-    fn element(&mut self, states: usize) -> Result<(), SyntaxError> {
+    fn count_element_states(&mut self, states: usize) -> Result<(), SyntaxError> {
         if let Some((sum, last)) = self.groups.last_mut() {
             *sum = sum.saturating_add(std::mem::replace(last, states));
             if sum.saturating_add(*last) > MAX_STATES {
@@ -278,115 +289,118 @@ impl<'s> Translator<'s> {
     }
 
     /// Flags or a name, such as `?:`, `?i` or `?P<name>`.
-    fn group_header(&mut self) {
-        if self.rest.starts_with('?') {
-            let end = self.rest.find([':', ')', '>']).unwrap_or(self.rest.len());
+    fn copy_group_header(&mut self) {
+        if self.unread.starts_with('?') {
+            let end = self.unread.find([':', ')', '>']).unwrap_or(self.unread.len());
             // A group of flags alone is closed by the caller.
-            let end = if self.rest[end..].starts_with(')') { end } else { end + 1 };
-            let (header, rest) = self.rest.split_at(end.min(self.rest.len()));
-            self.out.push_str(header);
-            self.rest = rest;
+            let end = if self.unread[end..].starts_with(')') { end } else { end + 1 };
+            let (header, rest) = self.unread.split_at(end.min(self.unread.len()));
+            self.translated.push_str(header);
+            self.unread = rest;
         }
     }
 
-    fn escape(&mut self, in_class: bool) -> Result<(), SyntaxError> {
-        let Some(kind) = self.next() else { return Err(SyntaxError::TrailingBackslash) };
+    fn translate_escape(&mut self, in_class: bool) -> Result<(), SyntaxError> {
+        let Some(kind) = self.next_char() else { return Err(SyntaxError::TrailingBackslash) };
         let mut states = 1;
         match kind {
-            'd' => self.out.push_str("[0-9]"),
-            'D' => self.out.push_str("[^0-9]"),
-            'w' => self.out.push_str("[0-9A-Za-z_]"),
-            'W' => self.out.push_str("[^0-9A-Za-z_]"),
-            's' => self.out.push_str("[\\t\\n\\f\\r ]"),
-            'S' => self.out.push_str("[^\\t\\n\\f\\r ]"),
-            'b' if !in_class => self.out.push_str("(?-u:\\b)"),
+            'd' => self.translated.push_str("[0-9]"),
+            'D' => self.translated.push_str("[^0-9]"),
+            'w' => self.translated.push_str("[0-9A-Za-z_]"),
+            'W' => self.translated.push_str("[^0-9A-Za-z_]"),
+            's' => self.translated.push_str("[\\t\\n\\f\\r ]"),
+            'S' => self.translated.push_str("[^\\t\\n\\f\\r ]"),
+            'b' if !in_class => self.translated.push_str("(?-u:\\b)"),
             'p' | 'P' => {
-                states = UNICODE_CLASS;
-                self.out.extend(['\\', kind]);
+                states = UNICODE_CLASS_STATES;
+                self.translated.extend(['\\', kind]);
                 // The name is a letter or in braces.
-                let end = match self.rest.chars().next() {
-                    Some('{') => self.rest.find('}').map(|end| end + 1),
+                let end = match self.unread.chars().next() {
+                    Some('{') => self.unread.find('}').map(|end| end + 1),
                     letter => letter.map(char::len_utf8),
                 };
                 let Some(end) = end else { return Err(SyntaxError::ClassRange) };
-                let (name, rest) = self.rest.split_at(end);
+                let (name, rest) = self.unread.split_at(end);
                 if regex_syntax::parse(&format!("\\p{name}")).is_err() {
                     return Err(SyntaxError::ClassRange);
                 }
-                self.out.push_str(name);
-                self.rest = rest;
+                self.translated.push_str(name);
+                self.unread = rest;
             }
             'Q' if !in_class => {
-                let end = self.rest.find("\\E").unwrap_or(self.rest.len());
-                let (literal, rest) = self.rest.split_at(end);
-                self.out.push_str(&regex::escape(literal));
-                self.rest = rest.strip_prefix("\\E").unwrap_or(rest);
+                let end = self.unread.find("\\E").unwrap_or(self.unread.len());
+                let (literal, rest) = self.unread.split_at(end);
+                self.translated.push_str(&regex::escape(literal));
+                self.unread = rest.strip_prefix("\\E").unwrap_or(rest);
                 states = literal.len();
             }
             '0'..='7' => {
-                let more = self.rest.chars().take(2).take_while(|c| c.is_digit(8)).count();
+                let more = self.unread.chars().take(2).take_while(|c| c.is_digit(8)).count();
                 if kind != '0' && more == 0 {
                     return Err(SyntaxError::Escape);
                 }
-                let (digits, rest) = self.rest.split_at(more);
+                let (digits, rest) = self.unread.split_at(more);
                 let code = u32::from_str_radix(&format!("{kind}{digits}"), 8).unwrap_or_default();
-                self.out.push_str(&format!("\\x{{{code:x}}}"));
-                self.rest = rest;
+                self.translated.push_str(&format!("\\x{{{code:x}}}"));
+                self.unread = rest;
             }
-            'x' if self.rest.starts_with('{') => {
-                let end = self.rest.find('}').ok_or(SyntaxError::Escape)?;
-                let (code, rest) = self.rest.split_at(end + 1);
-                self.out.extend(["\\x", code]);
-                self.rest = rest;
+            'x' if self.unread.starts_with('{') => {
+                let end = self.unread.find('}').ok_or(SyntaxError::Escape)?;
+                let (code, rest) = self.unread.split_at(end + 1);
+                self.translated.extend(["\\x", code]);
+                self.unread = rest;
             }
-            '<' | '>' => self.out.push(kind),
-            _ => self.out.extend(['\\', kind]),
+            '<' | '>' => self.translated.push(kind),
+            _ => self.translated.extend(['\\', kind]),
         }
-        if in_class { Ok(()) } else { self.element(states) }
+        if in_class { Ok(()) } else { self.count_element_states(states) }
     }
 
-    fn class(&mut self) -> Result<(), SyntaxError> {
-        let start = self.out.len();
-        self.out.push('[');
-        if let Some(rest) = self.rest.strip_prefix('^') {
-            self.out.push('^');
-            self.rest = rest;
+    fn translate_character_class(&mut self) -> Result<(), SyntaxError> {
+        let start = self.translated.len();
+        self.translated.push('[');
+        if let Some(rest) = self.unread.strip_prefix('^') {
+            self.translated.push('^');
+            self.unread = rest;
         }
         let mut is_first = true;
         let mut after_dash = false;
         loop {
-            let Some(next) = self.next() else { return Err(SyntaxError::Bracket) };
+            let Some(next) = self.next_char() else { return Err(SyntaxError::Bracket) };
             let was_dash = std::mem::replace(&mut after_dash, next == '-');
             match next {
                 ']' if !is_first => break,
-                '[' if self.rest.starts_with(':') && ahead(self.rest).contains(":]") => {
-                    let end = self.rest.find(":]").map_or(0, |end| end + 2);
-                    self.out.push('[');
-                    self.out.push_str(&self.rest[..end]);
-                    self.rest = &self.rest[end..];
+                '[' if self.unread.starts_with(':')
+                    && limited_lookahead(self.unread).contains(":]") =>
+                {
+                    let end = self.unread.find(":]").map_or(0, |end| end + 2);
+                    self.translated.push('[');
+                    self.translated.push_str(&self.unread[..end]);
+                    self.unread = &self.unread[end..];
                 }
-                '[' | ']' | '&' | '~' => self.out.extend(['\\', next]),
-                '-' if was_dash => self.out.push_str("\\-"),
-                '\\' => self.escape(true)?,
-                _ => self.out.push(next),
+                '[' | ']' | '&' | '~' => self.translated.extend(['\\', next]),
+                '-' if was_dash => self.translated.push_str("\\-"),
+                '\\' => self.translate_escape(true)?,
+                _ => self.translated.push(next),
             }
             is_first = false;
         }
-        self.out.push(']');
-        let large = self.out[start..].contains("\\p") || self.out[start..].contains("\\P");
-        self.element(if large { UNICODE_CLASS } else { 4 })
+        self.translated.push(']');
+        let has_unicode_class =
+            self.translated[start..].contains("\\p") || self.translated[start..].contains("\\P");
+        self.count_element_states(if has_unicode_class { UNICODE_CLASS_STATES } else { 4 })
     }
 }
 
 /// The text in which the name of a class or a repetition has to end. A search of all the
 /// rest at each bracket would take quadratic time.
-fn ahead(text: &str) -> &str {
+fn limited_lookahead(text: &str) -> &str {
     &text[..text.floor_char_boundary(64)]
 }
 
 /// The highest count and the length of `n}`, `n,}` or `n,m}`.
-fn repetition(text: &str) -> Option<(usize, usize)> {
-    let end = ahead(text).find('}')?;
+fn parse_repetition_count(text: &str) -> Option<(usize, usize)> {
+    let end = limited_lookahead(text).find('}')?;
     let (least, most) = text[..end].split_once(',').unwrap_or((&text[..end], &text[..end]));
     let number = |digits: &str| {
         let valid = !digits.is_empty() && digits.bytes().all(|b| b.is_ascii_digit());
@@ -454,10 +468,13 @@ mod tests {
 
     #[test]
     fn wide_classes_are_heavy_and_slow_to_fold() {
-        let effort = |source: &str| Pattern::parsed(source).unwrap().effort.work;
+        let effort = |source: &str| Pattern::parse_without_compiling(source).unwrap().effort.work;
         for source in [r"\W{1000}", ".{1000}", "[^a]{1000}", "[é-𐀀]{1000}", "(^$^$^$^$){1000}"]
         {
-            assert!(Pattern::parsed(source).unwrap().effort.weight > 10_000, "{source}");
+            assert!(
+                Pattern::parse_without_compiling(source).unwrap().effort.weight > 10_000,
+                "{source}"
+            );
         }
         for source in [r"(?i)\p{Any}", r"(?i:[a\S])", r"(?i)[a-\x{10ffff}]", "(?i)[a[:^digit:]]"] {
             assert!(effort(source) > 5_000_000, "{source}");
@@ -468,7 +485,7 @@ mod tests {
     }
 
     #[test]
-    fn refusals() {
+    fn invalid_patterns_are_rejected() {
         for (pattern, reason) in [
             ("(", "unclosed group"),
             (")", "unexpected )"),
@@ -485,7 +502,7 @@ mod tests {
         ] {
             let err = Pattern::new(pattern).unwrap_err();
             assert!(err.contains(reason), "{pattern}: {err}");
-            assert_eq!(Pattern::parsed(pattern).unwrap_err(), err);
+            assert_eq!(Pattern::parse_without_compiling(pattern).unwrap_err(), err);
         }
     }
 

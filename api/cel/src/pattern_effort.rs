@@ -9,53 +9,61 @@ use regex_syntax::ast::{
 };
 
 /// Weight of an empty pattern.
-const BASE: usize = 100;
+const BASE_WEIGHT: usize = 100;
 /// Weight of `.` or of a range beyond ASCII.
-const WIDE: usize = 16;
+const NON_ASCII_WEIGHT: usize = 16;
 /// Weight of a class such as `\pL`.
-const TABLE: usize = 600;
+const UNICODE_CLASS_WEIGHT: usize = 600;
 /// Weight at which the compiler has given up.
 const MAX_WEIGHT: usize = 100_000;
 /// Number of all characters.
-const ALL: usize = 0x11_0000;
+const ALL_CODE_POINTS: usize = 0x11_0000;
 
 #[derive(Debug)]
-pub(crate) struct Effort {
+pub(crate) struct CompileEffort {
     /// Memory of the automaton, in units of about 80 bytes.
     pub(crate) weight: usize,
     /// Time in nanoseconds.
     pub(crate) work: usize,
 }
 
-impl Effort {
+impl CompileEffort {
     /// The effort for a pattern of `length` bytes. One with a syntax error has no tree.
-    pub(crate) fn of(tree: Option<&Ast>, length: usize) -> Effort {
-        let mut walk = Walk { ignores_case: false, work: length * 500 };
-        let weight = BASE + tree.map_or(0, |tree| walk.weight(tree));
-        Effort { weight, work: walk.work.saturating_add(weight * 500) }
+    pub(crate) fn estimate(tree: Option<&Ast>, length: usize) -> CompileEffort {
+        let mut estimator = EffortEstimator { ignores_case: false, work: length * 500 };
+        let weight = BASE_WEIGHT + tree.map_or(0, |tree| estimator.tree_weight(tree));
+        CompileEffort { weight, work: estimator.work.saturating_add(weight * 500) }
     }
 }
 
 /// The parser has limited the depth. Methods for classes return the weight and the number of
 /// characters.
-struct Walk {
+struct EffortEstimator {
     /// Whether any flag so far has asked for it.
     ignores_case: bool,
     /// Work for classes, which repetitions do not multiply.
     work: usize,
 }
 
-impl Walk {
-    fn weight(&mut self, tree: &Ast) -> usize {
+/// The size of a character class.
+#[derive(Clone, Copy)]
+struct ClassSize {
+    /// The estimated memory of the compiled class, in units of about 80 bytes.
+    weight: usize,
+    /// The approximate number of characters that the class matches.
+    characters: usize,
+}
+impl EffortEstimator {
+    fn tree_weight(&mut self, tree: &Ast) -> usize {
         let weight = match tree {
             Ast::Empty(_) | Ast::Assertion(_) => 1,
-            Ast::Flags(set) => self.flags(&set.flags),
+            Ast::Flags(set) => self.visit_flags(&set.flags),
             Ast::Literal(literal) if self.ignores_case => literal.c.len_utf8() * 3,
             Ast::Literal(literal) => literal.c.len_utf8(),
-            Ast::Dot(_) => WIDE,
-            Ast::ClassPerl(_) => TABLE,
-            Ast::ClassUnicode(class) => self.table(class).0,
-            Ast::ClassBracketed(class) => self.bracketed(class).0,
+            Ast::Dot(_) => NON_ASCII_WEIGHT,
+            Ast::ClassPerl(_) => UNICODE_CLASS_WEIGHT,
+            Ast::ClassUnicode(class) => self.unicode_class_size(class).weight,
+            Ast::ClassBracketed(class) => self.bracketed_class_size(class).weight,
             Ast::Repetition(repetition) => {
                 let times = match repetition.op.kind {
                     RepetitionKind::Range(
@@ -65,79 +73,104 @@ impl Walk {
                     ) => most.max(1) as usize,
                     _ => 1,
                 };
-                (self.weight(&repetition.ast) + 1).saturating_mul(times)
+                (self.tree_weight(&repetition.ast) + 1).saturating_mul(times)
             }
             Ast::Group(group) => {
-                group.flags().map_or(2, |flags| self.flags(flags)) + self.weight(&group.ast)
+                let flags_weight = group.flags().map_or(2, |flags| self.visit_flags(flags));
+                flags_weight + self.tree_weight(&group.ast)
             }
-            Ast::Alternation(all) => self.sum(&all.asts),
-            Ast::Concat(all) => self.sum(&all.asts),
+            Ast::Alternation(alternation) => self.total_weight(&alternation.asts),
+            Ast::Concat(sequence) => self.total_weight(&sequence.asts),
         };
         weight.min(MAX_WEIGHT)
     }
 
-    fn sum(&mut self, trees: &[Ast]) -> usize {
-        trees.iter().map(|tree| self.weight(tree)).fold(0, usize::saturating_add)
+    fn total_weight(&mut self, trees: &[Ast]) -> usize {
+        trees.iter().map(|tree| self.tree_weight(tree)).fold(0, usize::saturating_add)
     }
 
-    fn flags(&mut self, flags: &Flags) -> usize {
+    fn visit_flags(&mut self, flags: &Flags) -> usize {
         self.ignores_case |= flags.flag_state(Flag::CaseInsensitive) == Some(true);
         1
     }
 
-    fn table(&mut self, class: &ClassUnicode) -> (usize, usize) {
+    fn unicode_class_size(&mut self, class: &ClassUnicode) -> ClassSize {
         self.work = self.work.saturating_add(100_000);
-        // Ranges without cased letters are skipped, and categories have no other long ones.
+        // Case folding skips ranges that contain no letters with upper and lower case. A Unicode
+        // category such as `\pL` has no other long ranges, so it counts as fewer characters.
         let characters = match &class.kind {
-            ClassUnicodeKind::OneLetter(_) => ALL / 16,
-            ClassUnicodeKind::Named(name) if name.len() <= 2 => ALL / 16,
-            _ => ALL,
+            ClassUnicodeKind::OneLetter(_) => ALL_CODE_POINTS / 16,
+            ClassUnicodeKind::Named(name) if name.len() <= 2 => ALL_CODE_POINTS / 16,
+            _ => ALL_CODE_POINTS,
         };
-        self.close((TABLE, characters), class.is_negated())
+        let size = ClassSize { weight: UNICODE_CLASS_WEIGHT, characters };
+        self.fold_case_and_negate(size, class.is_negated())
     }
 
-    fn bracketed(&mut self, class: &ClassBracketed) -> (usize, usize) {
-        let inner = self.set(&class.kind);
-        self.close(inner, class.negated)
+    fn bracketed_class_size(&mut self, class: &ClassBracketed) -> ClassSize {
+        let size = self.class_set_size(&class.kind);
+        self.fold_case_and_negate(size, class.negated)
     }
 
-    fn set(&mut self, set: &ClassSet) -> (usize, usize) {
+    fn class_set_size(&mut self, set: &ClassSet) -> ClassSize {
         match set {
-            ClassSet::Item(item) => self.item(item),
-            ClassSet::BinaryOp(both) => {
-                let inner = joined(self.set(&both.lhs), self.set(&both.rhs));
-                self.close(inner, false)
+            ClassSet::Item(item) => self.class_item_size(item),
+            ClassSet::BinaryOp(operation) => {
+                let left = self.class_set_size(&operation.lhs);
+                let right = self.class_set_size(&operation.rhs);
+                self.fold_case_and_negate(left.union_with(right), false)
             }
         }
     }
 
-    fn item(&mut self, item: &ClassSetItem) -> (usize, usize) {
+    fn class_item_size(&mut self, item: &ClassSetItem) -> ClassSize {
         match item {
-            ClassSetItem::Empty(_) => (0, 0),
-            ClassSetItem::Literal(literal) => (literal.c.len_utf8(), 1),
-            ClassSetItem::Range(range) => {
-                let weight = if range.end.c.is_ascii() { 1 } else { WIDE };
-                (weight, (range.end.c as usize).abs_diff(range.start.c as usize) + 1)
+            ClassSetItem::Empty(_) => ClassSize::EMPTY,
+            ClassSetItem::Literal(literal) => {
+                ClassSize { weight: literal.c.len_utf8(), characters: 1 }
             }
-            ClassSetItem::Ascii(class) => self.close((4, 128), class.negated),
-            ClassSetItem::Perl(_) => (TABLE, ALL),
-            ClassSetItem::Unicode(class) => self.table(class),
-            ClassSetItem::Bracketed(class) => self.bracketed(class),
-            ClassSetItem::Union(all) => {
-                all.items.iter().map(|item| self.item(item)).fold((0, 0), joined)
+            ClassSetItem::Range(range) => {
+                let weight = if range.end.c.is_ascii() { 1 } else { NON_ASCII_WEIGHT };
+                let characters = (range.end.c as usize).abs_diff(range.start.c as usize) + 1;
+                ClassSize { weight, characters }
+            }
+            ClassSetItem::Ascii(class) => {
+                self.fold_case_and_negate(ClassSize { weight: 4, characters: 128 }, class.negated)
+            }
+            ClassSetItem::Perl(_) => {
+                ClassSize { weight: UNICODE_CLASS_WEIGHT, characters: ALL_CODE_POINTS }
+            }
+            ClassSetItem::Unicode(class) => self.unicode_class_size(class),
+            ClassSetItem::Bracketed(class) => self.bracketed_class_size(class),
+            ClassSetItem::Union(members) => {
+                let sizes = members.items.iter().map(|item| self.class_item_size(item));
+                sizes.fold(ClassSize::EMPTY, ClassSize::union_with)
             }
         }
     }
 
-    /// Ends a class. Case is folded before the negation, so `[^a]` is quick.
-    fn close(&mut self, (weight, characters): (usize, usize), negated: bool) -> (usize, usize) {
+    /// Counts the time for case folding if the pattern ignores case, and returns the size of the
+    /// class after its negation, if it is `negated`. The regex compiler also folds case before it
+    /// negates a class, so a class such as `[^a]` compiles quickly.
+    fn fold_case_and_negate(&mut self, size: ClassSize, negated: bool) -> ClassSize {
         if self.ignores_case {
-            self.work = self.work.saturating_add(characters * 8);
+            self.work = self.work.saturating_add(size.characters * 8);
         }
-        if negated { (weight + WIDE, ALL) } else { (weight, characters) }
+        if negated {
+            ClassSize { weight: size.weight + NON_ASCII_WEIGHT, characters: ALL_CODE_POINTS }
+        } else {
+            size
+        }
     }
 }
 
-fn joined(a: (usize, usize), b: (usize, usize)) -> (usize, usize) {
-    ((a.0 + b.0).min(MAX_WEIGHT), (a.1 + b.1).min(ALL))
+impl ClassSize {
+    const EMPTY: ClassSize = ClassSize { weight: 0, characters: 0 };
+
+    fn union_with(self, other: ClassSize) -> ClassSize {
+        ClassSize {
+            weight: (self.weight + other.weight).min(MAX_WEIGHT),
+            characters: (self.characters + other.characters).min(ALL_CODE_POINTS),
+        }
+    }
 }

@@ -19,7 +19,7 @@ pub struct Program {
     /// Levels of nodes.
     pub(crate) depth: usize,
     /// For each variable of the environment whether the expression reads it.
-    pub(crate) reads: Box<[bool]>,
+    pub(crate) is_variable_read: Box<[bool]>,
 }
 
 impl Program {
@@ -35,7 +35,7 @@ impl Program {
 
     /// Whether the expression reads the environment's variable with this index.
     pub fn reads(&self, variable: usize) -> bool {
-        self.reads.get(variable).copied().unwrap_or(false)
+        self.is_variable_read.get(variable).copied().unwrap_or(false)
     }
 
     /// Evaluates the expression. `inputs` are the values of the environment's variables, in
@@ -45,9 +45,9 @@ impl Program {
         inputs: &[Value<'a>],
         budget: &mut Budget,
     ) -> Result<Value<'a>, Fault> {
-        let mut evaluator = Evaluator::new(inputs, budget.begin()?);
+        let mut evaluator = Evaluator::new(inputs, budget.start_run()?);
         let result = evaluator.eval(&self.node);
-        budget.settle(&evaluator.run, result)
+        budget.charge_finished_run(&evaluator.run, result)
     }
 }
 
@@ -58,10 +58,10 @@ pub(crate) enum Node {
     Variable(usize),
     /// A variable of a macro, by its place on the stack.
     Local(usize),
-    Select(Box<Select>),
+    Select(Box<FieldSelection>),
     /// `has(operand.field)`
-    Has(Box<Select>),
-    Index(Box<Index>),
+    Has(Box<FieldSelection>),
+    Index(Box<IndexAccess>),
     And(Box<[Node]>),
     Or(Box<[Node]>),
     If(Box<[Node; 3]>),
@@ -71,8 +71,8 @@ pub(crate) enum Node {
     Call(&'static Function, Box<[Node]>),
     /// A call whose function depends on the types that the arguments turn out to have.
     Dispatch(Box<[&'static Function]>, Box<[Node]>),
-    Fold(Box<Fold>),
-    OptionalMap(Box<OptionalMap>),
+    Loop(Box<LoopMacro>),
+    OptionalMap(Box<OptionalMapMacro>),
     /// `optional.or(other)`, or `optional.orValue(other)`.
     OptionalOr {
         operands: Box<[Node; 2]>,
@@ -81,7 +81,7 @@ pub(crate) enum Node {
 }
 
 #[derive(Debug)]
-pub(crate) struct Select {
+pub(crate) struct FieldSelection {
     pub(crate) operand: Node,
     pub(crate) field: Box<str>,
     /// `operand.?field`
@@ -89,7 +89,7 @@ pub(crate) struct Select {
 }
 
 #[derive(Debug)]
-pub(crate) struct Index {
+pub(crate) struct IndexAccess {
     pub(crate) operand: Node,
     pub(crate) key: Node,
     /// `operand[?key]`
@@ -118,18 +118,18 @@ pub(crate) struct MessageNode {
 
 /// A macro that goes through a list or a map.
 #[derive(Debug)]
-pub(crate) struct Fold {
-    pub(crate) kind: FoldKind,
-    pub(crate) range: Node,
+pub(crate) struct LoopMacro {
+    pub(crate) kind: LoopKind,
+    pub(crate) collection: Node,
     /// Whether there are two variables: index or key, and value.
-    pub(crate) pairs: bool,
+    pub(crate) has_two_variables: bool,
     /// Only elements for which this is true count.
     pub(crate) filter: Option<Node>,
     pub(crate) body: Node,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum FoldKind {
+pub(crate) enum LoopKind {
     All,
     Exists,
     ExistsOne,
@@ -143,7 +143,7 @@ pub(crate) enum FoldKind {
 
 /// `optional.optMap(name, body)` and `optional.optFlatMap(name, body)`
 #[derive(Debug)]
-pub(crate) struct OptionalMap {
+pub(crate) struct OptionalMapMacro {
     pub(crate) optional: Node,
     pub(crate) body: Node,
     pub(crate) flat: bool,
@@ -152,14 +152,14 @@ pub(crate) struct OptionalMap {
 impl Node {
     /// Whether the node only reads variables, fields and elements. Upstream does not charge
     /// for these as a key, or behind `?` and `:`.
-    pub(crate) fn is_attribute(&self) -> bool {
+    pub(crate) fn only_reads_data(&self) -> bool {
         match self {
             Node::Variable(_) | Node::Local(_) => true,
-            Node::Select(select) => select.operand.is_attribute(),
+            Node::Select(select) => select.operand.only_reads_data(),
             Node::Index(index) => {
                 let key = &index.key;
-                index.operand.is_attribute()
-                    && (key.is_attribute() || matches!(key, Node::Constant(_)))
+                index.operand.only_reads_data()
+                    && (key.only_reads_data() || matches!(key, Node::Constant(_)))
             }
             _ => false,
         }

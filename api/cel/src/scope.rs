@@ -10,7 +10,7 @@ use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::HashMap;
 use std::rc::{Rc, Weak};
 
-use crate::eval::{Evaluated, Evaluator};
+use crate::eval::{EvalResult, Evaluator};
 use crate::program::Program;
 use crate::run::{Budget, Fault};
 use crate::value::{Record, Value};
@@ -25,14 +25,14 @@ const ENTRY_DEPTH: usize = 4;
 pub struct Scope<'a> {
     inputs: Vec<Value<'a>>,
     variables: &'a [(String, Result<Program, String>)],
-    by_name: OnceCell<HashMap<&'a str, usize>>,
+    variable_index_by_name: OnceCell<HashMap<&'a str, usize>>,
     /// Results by index; `None` for a variable whose evaluation has begun.
-    results: RefCell<HashMap<usize, Option<Evaluated<'a>>>>,
+    results: RefCell<HashMap<usize, Option<EvalResult<'a>>>>,
     budget: RefCell<Budget>,
     /// Levels of the running expressions.
     depth: Cell<usize>,
     /// The variable for which the running expressions are being abandoned.
-    wanted: Cell<Option<usize>>,
+    postponed_variable: Cell<Option<usize>>,
 }
 
 impl<'a> Scope<'a> {
@@ -44,15 +44,15 @@ impl<'a> Scope<'a> {
         budget: Budget,
     ) -> Rc<Self> {
         Rc::new_cyclic(|scope| {
-            inputs.push(Value::record(Rc::new(Fields(scope.clone()))));
+            inputs.push(Value::record(Rc::new(VariablesObject(scope.clone()))));
             Scope {
                 inputs,
                 variables,
-                by_name: OnceCell::new(),
+                variable_index_by_name: OnceCell::new(),
                 results: RefCell::default(),
                 budget: RefCell::new(budget),
                 depth: Cell::new(0),
-                wanted: Cell::new(None),
+                postponed_variable: Cell::new(None),
             }
         })
     }
@@ -68,69 +68,71 @@ impl<'a> Scope<'a> {
         let mut waiting = Vec::new();
         loop {
             let result = match waiting.last() {
-                Some(index) => self.compute(*index),
-                None => self.run(program),
+                Some(index) => self.evaluate_variable(*index),
+                None => self.run_program(program),
             };
-            match self.wanted.take() {
-                Some(index) => waiting.push(index),
-                None if waiting.pop().is_none() => return result,
-                None => {}
+            if let Some(index) = self.postponed_variable.take() {
+                waiting.push(index);
+            } else if waiting.pop().is_none() {
+                // No variable was waiting, so this is the result of the program itself.
+                return result;
             }
         }
     }
 
-    fn read(&self, name: &str) -> Option<Evaluated<'a>> {
-        let names = || self.variables.iter().map(|(name, _)| name.as_str()).zip(0..).collect();
-        let index = *self.by_name.get_or_init(names).get(name)?;
-        if let Some(known) = self.results.borrow().get(&index) {
+    fn read_variable(&self, name: &str) -> Option<EvalResult<'a>> {
+        let build_index =
+            || self.variables.iter().map(|(name, _)| name.as_str()).zip(0..).collect();
+        let index = *self.variable_index_by_name.get_or_init(build_index).get(name)?;
+        if let Some(stored) = self.results.borrow().get(&index) {
             // The type checker allows only earlier variables, but `dyn(variables)` has all.
-            let circle = || Err(Fault::new(format!("variable {name:?} depends on itself")));
-            return Some(known.clone().unwrap_or_else(circle));
+            let cycle_error = || Err(Fault::new(format!("variable {name:?} depends on itself")));
+            return Some(stored.clone().unwrap_or_else(cycle_error));
         }
         let depth = self.variables[index].1.as_ref().map_or(0, |program| program.depth);
         if self.depth.get() + depth > MAX_DEPTH {
-            self.wanted.set(Some(index));
+            self.postponed_variable.set(Some(index));
             // No operator absorbs a limit.
             return Some(Err(Fault::OutOfBudget));
         }
-        let result = self.compute(index);
-        if self.wanted.get().is_some() {
+        let result = self.evaluate_variable(index);
+        if self.postponed_variable.get().is_some() {
             self.results.borrow_mut().remove(&index);
         }
         Some(result)
     }
 
     /// Evaluates a variable, and keeps the result unless it is abandoned.
-    fn compute(&self, index: usize) -> Evaluated<'a> {
+    fn evaluate_variable(&self, index: usize) -> EvalResult<'a> {
         self.results.borrow_mut().insert(index, None);
         let result = match &self.variables[index].1 {
-            Ok(program) => self.run(program),
-            Err(why) => Err(Fault::new(why.as_str())),
+            Ok(program) => self.run_program(program),
+            Err(compile_error) => Err(Fault::new(compile_error.as_str())),
         };
-        if self.wanted.get().is_none() {
+        if self.postponed_variable.get().is_none() {
             self.results.borrow_mut().insert(index, Some(result.clone()));
         }
         result
     }
 
-    fn run(&self, program: &'a Program) -> Evaluated<'a> {
-        let mut evaluator = Evaluator::new(&self.inputs, self.budget.borrow_mut().begin()?);
-        let outer = self.depth.replace(self.depth.get() + program.depth + ENTRY_DEPTH);
+    fn run_program(&self, program: &'a Program) -> EvalResult<'a> {
+        let mut evaluator = Evaluator::new(&self.inputs, self.budget.borrow_mut().start_run()?);
+        let outer_depth = self.depth.replace(self.depth.get() + program.depth + ENTRY_DEPTH);
         let result = evaluator.eval(&program.node);
-        self.depth.set(outer);
-        if self.wanted.get().is_some() {
+        self.depth.set(outer_depth);
+        if self.postponed_variable.get().is_some() {
             // The cost is upstream's, which evaluates once.
-            evaluator.run.refund_to(0);
+            evaluator.run.reset_cost_to(0);
         }
-        self.budget.borrow_mut().settle(&evaluator.run, result)
+        self.budget.borrow_mut().charge_finished_run(&evaluator.run, result)
     }
 }
 
 /// The value of `variables`. The scope holds it, so a strong reference would leak both.
-struct Fields<'a>(Weak<Scope<'a>>);
+struct VariablesObject<'a>(Weak<Scope<'a>>);
 
-impl<'a> Record<'a> for Fields<'a> {
-    fn field(&self, name: &str) -> Option<Evaluated<'a>> {
-        self.0.upgrade()?.read(name)
+impl<'a> Record<'a> for VariablesObject<'a> {
+    fn field(&self, name: &str) -> Option<EvalResult<'a>> {
+        self.0.upgrade()?.read_variable(name)
     }
 }

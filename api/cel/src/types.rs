@@ -91,14 +91,16 @@ impl Type {
         }
     }
 
-    /// Whether the type, written out, has no more parts than are `left`.
-    pub(crate) fn fits(&self, left: &mut usize) -> bool {
-        let own = if let Type::Message(name) = self { 1 + name.len() / 16 } else { 1 };
-        let Some(rest) = left.checked_sub(own) else { return false };
-        *left = rest;
+    /// Whether the type, written out, has no more parts than are `parts_left`.
+    pub(crate) fn fits_within_parts(&self, parts_left: &mut usize) -> bool {
+        let parts = if let Type::Message(name) = self { 1 + name.len() / 16 } else { 1 };
+        let Some(remaining) = parts_left.checked_sub(parts) else { return false };
+        *parts_left = remaining;
         match self {
-            Type::List(inner) | Type::Optional(inner) => inner.fits(left),
-            Type::Map(map) => map.0.fits(left) && map.1.fits(left),
+            Type::List(inner) | Type::Optional(inner) => inner.fits_within_parts(parts_left),
+            Type::Map(map) => {
+                map.0.fits_within_parts(parts_left) && map.1.fits_within_parts(parts_left)
+            }
             _ => true,
         }
     }
@@ -135,7 +137,7 @@ impl fmt::Display for Type {
             Type::List(item) => write!(f, "list({item})"),
             Type::Map(map) => write!(f, "map({}, {})", map.0, map.1),
             Type::Optional(inner) => write!(f, "optional_type({inner})"),
-            Type::Object(decl) => f.write_str(decl.name()),
+            Type::Object(decl) => f.write_str(decl.type_name()),
             Type::Record(_) => f.write_str("object"),
             Type::Opaque(name) => f.write_str(name),
             Type::Message(name) => f.write_str(name),
@@ -225,7 +227,7 @@ pub static ANY: LazyLock<Arc<Decl>> =
     LazyLock::new(|| Arc::new(Decl { kind: DeclKind::Any, max_size: 0, min_bytes: 1 }));
 
 /// Keys of maps. Upstream bounds their size by 0, so that comparing them is free.
-pub(crate) static KEY: LazyLock<Arc<Decl>> =
+pub(crate) static MAP_KEY_DECL: LazyLock<Arc<Decl>> =
     LazyLock::new(|| Arc::new(Decl { kind: DeclKind::Text, max_size: 0, min_bytes: 2 }));
 
 impl Decl {
@@ -246,7 +248,7 @@ impl Decl {
         }
     }
 
-    fn name(&self) -> &str {
+    fn type_name(&self) -> &str {
         match &self.kind {
             DeclKind::Object(object) if !object.name.is_empty() => &object.name,
             _ => "object",
@@ -256,10 +258,11 @@ impl Decl {
     /// The declared field that expressions call `name`.
     pub fn field(&self, name: &str) -> Option<&FieldDecl> {
         let DeclKind::Object(ObjectDecl { fields, .. }) = &self.kind else { return None };
-        // Reserved words such as `namespace` need no escape after a dot.
-        fields
-            .get(name)
-            .or_else(|| fields.get(&format!("__{name}__")).filter(|field| field.json_name == name))
+        if let Some(field) = fields.get(name) {
+            return Some(field);
+        }
+        // After a dot, a reserved word such as `namespace` may be written without its escape.
+        fields.get(&format!("__{name}__")).filter(|field| field.json_name == name)
     }
 
     /// The type of a list's items or a map's values.
@@ -272,7 +275,7 @@ impl Decl {
     }
 
     /// The type of an object's field with this name in the JSON; `Any` if there is none.
-    pub(crate) fn of_json_key(&self, key: &str) -> &Decl {
+    pub(crate) fn decl_for_json_key(&self, key: &str) -> &Decl {
         match &self.kind {
             DeclKind::Map(values) => values,
             // Most names are written the same way in expressions.
@@ -296,7 +299,7 @@ pub fn escape(name: &str) -> Option<String> {
     if name.is_empty() || name.starts_with(|c: char| c.is_ascii_digit()) {
         return None;
     }
-    if KEYWORDS.contains(&name) || crate::parser::RESERVED.contains(&name) {
+    if KEYWORDS.contains(&name) || crate::parser::RESERVED_WORDS.contains(&name) {
         return Some(format!("__{name}__"));
     }
     let mut escaped = String::with_capacity(name.len());

@@ -8,7 +8,9 @@ use std::net::Ipv6Addr;
 
 /// Checks an absolute URL or path, as `isURL` and the format `uri` do.
 pub fn check_request_uri(text: &str) -> Result<(), String> {
-    Url::split(text, Form::Request).map(drop).map_err(|why| failure(text, why))
+    Url::split_into_parts(text, UrlForm::Request)
+        .map(drop)
+        .map_err(|why| url_error_message(text, why))
 }
 
 /// An absolute URL, or an absolute path.
@@ -37,7 +39,7 @@ pub(crate) enum UrlError {
 
 /// `//a/b` is a path in a request, and has a host in a reference.
 #[derive(PartialEq)]
-enum Form {
+enum UrlForm {
     Request,
     Reference,
 }
@@ -46,30 +48,32 @@ impl Url {
     pub(crate) fn parse(text: &str) -> Result<Url, String> {
         check_request_uri(text)?;
         let (url, fragment) = text.split_once('#').unwrap_or((text, ""));
-        let url = unescape(fragment, |_| true).and_then(|_| Url::split(url, Form::Reference));
-        url.map_err(|why| failure(text, why))
+        // The fragment is not kept, but its escapes must be valid.
+        percent_decode(fragment, |_| true).map_err(|why| url_error_message(text, why))?;
+        Url::split_into_parts(url, UrlForm::Reference).map_err(|why| url_error_message(text, why))
     }
 
     /// Host name without brackets, and port.
-    pub(crate) fn split_host(&self) -> (&str, &str) {
+    pub(crate) fn hostname_and_port(&self) -> (&str, &str) {
         let (name, port) = match self.host.rsplit_once(':') {
             Some((name, port)) if port.bytes().all(|b| b.is_ascii_digit()) => (name, port),
             _ => (&*self.host, ""),
         };
-        (name.strip_prefix('[').and_then(|name| name.strip_suffix(']')).unwrap_or(name), port)
+        let without_brackets = name.strip_prefix('[').and_then(|name| name.strip_suffix(']'));
+        (without_brackets.unwrap_or(name), port)
     }
 
-    fn split(text: &str, form: Form) -> Result<Url, UrlError> {
+    fn split_into_parts(text: &str, form: UrlForm) -> Result<Url, UrlError> {
         if text.bytes().any(|byte| byte.is_ascii_control()) {
             return Err(UrlError::Syntax("net/url: invalid control character in URL"));
         }
         let (scheme, rest) = match text.split_once(':') {
             Some(("", _)) => return Err(UrlError::Syntax("missing protocol scheme")),
-            Some((scheme, rest)) if is_scheme(scheme) => (scheme, rest),
+            Some((scheme, rest)) if is_valid_scheme(scheme) => (scheme, rest),
             _ => ("", text),
         };
         let (rest, query) = rest.split_once('?').unwrap_or((rest, ""));
-        let has_host = !scheme.is_empty() || form == Form::Reference && !rest.starts_with("///");
+        let has_host = !scheme.is_empty() || form == UrlForm::Reference && !rest.starts_with("///");
         let (authority, path) = match rest.strip_prefix("//") {
             Some(after) if has_host => after.split_at(after.find('/').unwrap_or(after.len())),
             _ if rest.starts_with('/') || text == "*" => ("", rest),
@@ -79,19 +83,22 @@ impl Url {
             _ => return Err(UrlError::Syntax("invalid URI for request")),
         };
         let (user, host) = authority.rsplit_once('@').unwrap_or(("", authority));
-        let host = read_host(host)?;
-        if !user.bytes().all(|byte| is_plain(byte, b"!'()*%@")) {
+        let host = parse_host_and_port(host)?;
+        if !user.bytes().all(|byte| is_allowed_unescaped(byte, b"!'()*%@")) {
             return Err(UrlError::Syntax("net/url: invalid userinfo"));
         }
-        unescape(user, |_| true)?;
+        percent_decode(user, |_| true)?;
         let scheme = scheme.to_ascii_lowercase();
-        let path = escaped_path(path)?;
+        let path = percent_encoded_path(path)?;
         Ok(Url { scheme, host, path, query: query.into() })
     }
 }
 
 /// Decodes `%41` and its like, of the bytes that may be escaped.
-pub(crate) fn unescape(text: &str, may_be_escaped: fn(u8) -> bool) -> Result<Vec<u8>, UrlError> {
+pub(crate) fn percent_decode(
+    text: &str,
+    may_be_escaped: fn(u8) -> bool,
+) -> Result<Vec<u8>, UrlError> {
     let mut bytes = Vec::with_capacity(text.len());
     let mut rest = text;
     while let Some((plain, after)) = rest.split_once('%') {
@@ -106,26 +113,26 @@ pub(crate) fn unescape(text: &str, may_be_escaped: fn(u8) -> bool) -> Result<Vec
     Ok(bytes)
 }
 
-fn failure(text: &str, why: impl std::fmt::Display) -> String {
+fn url_error_message(text: &str, why: impl std::fmt::Display) -> String {
     format!("parse {:?}: {why}", &text[..text.floor_char_boundary(200)])
 }
 
-fn is_scheme(text: &str) -> bool {
+fn is_valid_scheme(text: &str) -> bool {
     text.starts_with(|c: char| c.is_ascii_alphabetic())
         && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"+-.".contains(&byte))
 }
 
-/// Whether a byte needs no escape in any part of a URL, or is one of `more`.
-fn is_plain(byte: u8, more: &[u8]) -> bool {
-    byte.is_ascii_alphanumeric() || b"-._~$&+,:;=".contains(&byte) || more.contains(&byte)
+/// Whether a byte needs no escape in any part of a URL, or is one of `also_allowed`.
+fn is_allowed_unescaped(byte: u8, also_allowed: &[u8]) -> bool {
+    byte.is_ascii_alphanumeric() || b"-._~$&+,:;=".contains(&byte) || also_allowed.contains(&byte)
 }
 
-fn is_plain_in_host(byte: u8) -> bool {
-    is_plain(byte, b"!'()*%[]<>\"")
+fn is_allowed_in_host(byte: u8) -> bool {
+    is_allowed_unescaped(byte, b"!'()*%[]<>\"")
 }
 
 /// Checks and decodes a host with its port.
-fn read_host(host: &str) -> Result<String, UrlError> {
+fn parse_host_and_port(host: &str) -> Result<String, UrlError> {
     let bracketed = host.rsplit_once('[').map(|(_, rest)| rest);
     let (name, port) = match bracketed {
         Some(rest) => rest.rsplit_once(']').ok_or(UrlError::Syntax("missing ']' in host"))?,
@@ -135,30 +142,30 @@ fn read_host(host: &str) -> Result<String, UrlError> {
     if !port.is_empty() && !port.strip_prefix(':').is_some_and(is_number) {
         return Err(UrlError::Port(port.into()));
     }
-    if let Some(bad) = name.bytes().find(|byte| byte.is_ascii() && !is_plain_in_host(*byte)) {
+    if let Some(bad) = name.bytes().find(|byte| byte.is_ascii() && !is_allowed_in_host(*byte)) {
         return Err(UrlError::HostCharacter(bad.into()));
     }
     if bracketed.is_none() {
-        let name = unescape(name, |byte| !byte.is_ascii() || byte == b'%')?;
+        let name = percent_decode(name, |byte| !byte.is_ascii() || byte == b'%')?;
         return Ok(format!("{}{port}", String::from_utf8_lossy(&name)));
     }
     let (address, zone) = name.split_at(name.find("%25").unwrap_or(name.len()));
     if address.parse::<Ipv6Addr>().is_err() || zone == "%25" {
         return Err(UrlError::Syntax("invalid IP-literal"));
     }
-    let zone = unescape(zone, |byte| byte == b' ' || is_plain_in_host(byte))?;
+    let zone = percent_decode(zone, |byte| byte == b' ' || is_allowed_in_host(byte))?;
     Ok(format!("[{address}{}]{port}", String::from_utf8_lossy(&zone)))
 }
 
 /// A path as it was written. If it lacks an escape, all of it is encoded anew.
-fn escaped_path(path: &str) -> Result<String, UrlError> {
-    let decoded = unescape(path, |_| true)?;
-    if path.bytes().all(|byte| is_plain(byte, b"/@!'()*%[]")) {
+fn percent_encoded_path(path: &str) -> Result<String, UrlError> {
+    let decoded = percent_decode(path, |_| true)?;
+    if path.bytes().all(|byte| is_allowed_unescaped(byte, b"/@!'()*%[]")) {
         return Ok(path.to_owned());
     }
     let mut escaped = String::with_capacity(path.len());
     for byte in decoded {
-        if is_plain(byte, b"/@") {
+        if is_allowed_unescaped(byte, b"/@") {
             escaped.push(char::from(byte));
         } else {
             let _ = write!(escaped, "%{byte:02X}");
@@ -173,7 +180,7 @@ mod tests {
 
     /// The answers of kube-apiserver 1.34: `isURL`, and the parts or the error of `url`.
     #[test]
-    fn urls_are_read_as_upstream() {
+    fn urls_are_parsed_as_in_kubernetes() {
         let cases = [
             ("#%blah$#@", false, "invalid URI for request"),
             ("http://#%blah$#@", false, "net/url: invalid userinfo"),
@@ -210,7 +217,7 @@ mod tests {
             assert_eq!(check_request_uri(text).is_ok(), is_url, "{text}");
             match Url::parse(text) {
                 Ok(url) => assert_eq!([url.scheme, url.host, url.path].join("|"), expected),
-                Err(why) => assert_eq!(why, failure(text, expected)),
+                Err(why) => assert_eq!(why, url_error_message(text, expected)),
             }
         }
     }

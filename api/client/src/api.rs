@@ -12,29 +12,29 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 use skiff_codec::{decode, encode};
 
-use crate::target::{Built, Names, Target};
+use crate::target::{BuiltRequest, ResourceNameFunctions, ResourceTarget};
 
 /// The objects of one kind, in one namespace or in all.
 pub struct Api<K> {
-    pub(crate) target: Arc<Target>,
-    of: PhantomData<fn() -> K>,
+    pub(crate) target: Arc<ResourceTarget>,
+    object_type: PhantomData<fn() -> K>,
 }
 
 impl<K> Clone for Api<K> {
     fn clone(&self) -> Self {
-        Self::at(Arc::clone(&self.target))
+        Self::from_target(Arc::clone(&self.target))
     }
 }
 
 impl<K: Resource<DynamicType = ()>> Api<K> {
     /// The objects of all namespaces, or of a cluster-scoped kind.
     pub fn all(client: Client) -> Self {
-        Self::of_type(client, None)
+        Self::from_static_type(client, None)
     }
 
     /// The objects of one namespace.
     pub fn namespaced(client: Client, namespace: &str) -> Self {
-        Self::of_type(client, Some(namespace))
+        Self::from_static_type(client, Some(namespace))
     }
 
     /// The objects of one namespace, or of all if `namespace` is empty.
@@ -42,16 +42,17 @@ impl<K: Resource<DynamicType = ()>> Api<K> {
         if namespace.is_empty() { Self::all(client) } else { Self::namespaced(client, namespace) }
     }
 
-    fn of_type(client: Client, namespace: Option<&str>) -> Self {
-        let names: Names = [K::group, K::version, K::api_version, K::kind, K::plural];
-        Self::at(Target::of_type(client, names, namespace))
+    fn from_static_type(client: Client, namespace: Option<&str>) -> Self {
+        let names: ResourceNameFunctions =
+            [K::group, K::version, K::api_version, K::kind, K::plural];
+        Self::from_target(ResourceTarget::from_name_functions(client, names, namespace))
     }
 }
 
 impl Api<Value> {
     /// The objects of all namespaces as JSON, for callers that keep only a few fields.
     pub fn json(client: Client, resource: ApiResource) -> Self {
-        Self::at(Target::new(client, resource, None))
+        Self::from_target(ResourceTarget::new(client, resource, None))
     }
 }
 
@@ -67,23 +68,24 @@ impl<K> Api<K> {
     ) -> Self {
         let kind = kube::core::GroupVersionKind::gvk(group, version, "");
         let resource = ApiResource::from_gvk_with_plural(&kind, plural);
-        Self::at(Target::new(client, resource, (!namespace.is_empty()).then_some(namespace)))
+        let namespace = (!namespace.is_empty()).then_some(namespace);
+        Self::from_target(ResourceTarget::new(client, resource, namespace))
     }
 
     /// Converts to `kube`'s API for untyped objects.
     pub fn into_untyped(self) -> kube::Api<DynamicObject> {
-        self.target.of_kube()
+        self.target.to_kube_api()
     }
 
-    fn at(target: Arc<Target>) -> Self {
-        Self { target, of: PhantomData }
+    fn from_target(target: Arc<ResourceTarget>) -> Self {
+        Self { target, object_type: PhantomData }
     }
 
-    fn request(&self) -> &Request {
-        &self.target.path
+    fn request_builder(&self) -> &Request {
+        &self.target.request_builder
     }
 
-    fn send(&self, request: Built) -> BoxFuture<'_, Result<Value>> {
+    fn send(&self, request: BuiltRequest) -> BoxFuture<'_, Result<Value>> {
         self.target.send(request)
     }
 
@@ -92,7 +94,7 @@ impl<K> Api<K> {
     where
         K: Serialize,
     {
-        let request = self.request().create(params, body(object)?);
+        let request = self.request_builder().create(params, encode_request_body(object)?);
         self.target.send_for_metadata(request).await
     }
 
@@ -104,20 +106,21 @@ impl<K> Api<K> {
         params: &PatchParams,
         patch: &Patch<impl Serialize>,
     ) -> Result<ObjectMeta> {
-        let request = self.request().patch_subresource("status", name, params, patch);
+        let request = self.request_builder().patch_subresource("status", name, params, patch);
         self.target.send_for_metadata(request).await
     }
 
     /// Requests the deletion of an object.
     pub async fn delete(&self, name: &str, params: &DeleteParams) -> Result<()> {
-        self.send(self.request().delete(name, params)).await.map(drop)
+        self.send(self.request_builder().delete(name, params)).await.map(drop)
     }
 }
 
 impl<K: DeserializeOwned> Api<K> {
     /// Reads the object of this name.
     pub async fn get(&self, name: &str) -> Result<K> {
-        read(self.send(self.request().get(name, &GetParams::default())).await?)
+        let request = self.request_builder().get(name, &GetParams::default());
+        decode_without_managed_fields(self.send(request).await?)
     }
 
     /// Reads the object of this name, if it exists.
@@ -131,9 +134,9 @@ impl<K: DeserializeOwned> Api<K> {
 
     /// Lists the objects that `params` select.
     pub async fn list(&self, params: &ListParams) -> Result<Vec<K>> {
-        let mut list = self.send(self.request().list(params)).await?;
+        let mut list = self.send(self.request_builder().list(params)).await?;
         let items = list.get_mut("items").and_then(Value::as_array_mut).map(std::mem::take);
-        items.into_iter().flatten().map(read).collect()
+        items.into_iter().flatten().map(decode_without_managed_fields).collect()
     }
 
     /// Creates an object.
@@ -141,8 +144,9 @@ impl<K: DeserializeOwned> Api<K> {
     where
         K: Serialize,
     {
-        let object = body(object)?;
-        read(self.send(self.request().create(params, object)).await?)
+        let object = encode_request_body(object)?;
+        let request = self.request_builder().create(params, object);
+        decode_without_managed_fields(self.send(request).await?)
     }
 
     /// Replaces an object.
@@ -150,8 +154,9 @@ impl<K: DeserializeOwned> Api<K> {
     where
         K: Serialize,
     {
-        let object = body(object)?;
-        read(self.send(self.request().replace(name, params, object)).await?)
+        let object = encode_request_body(object)?;
+        let request = self.request_builder().replace(name, params, object);
+        decode_without_managed_fields(self.send(request).await?)
     }
 
     /// Replaces the status.
@@ -173,11 +178,9 @@ impl<K: DeserializeOwned> Api<K> {
     where
         K: Serialize,
     {
-        let object = body(object)?;
-        read(
-            self.send(self.request().replace_subresource(subresource, name, params, object))
-                .await?,
-        )
+        let object = encode_request_body(object)?;
+        let request = self.request_builder().replace_subresource(subresource, name, params, object);
+        decode_without_managed_fields(self.send(request).await?)
     }
 
     /// Patches an object.
@@ -187,7 +190,8 @@ impl<K: DeserializeOwned> Api<K> {
         params: &PatchParams,
         patch: &Patch<impl Serialize>,
     ) -> Result<K> {
-        read(self.send(self.request().patch(name, params, patch)).await?)
+        let request = self.request_builder().patch(name, params, patch);
+        decode_without_managed_fields(self.send(request).await?)
     }
 
     /// Patches the status.
@@ -197,7 +201,8 @@ impl<K: DeserializeOwned> Api<K> {
         params: &PatchParams,
         patch: &Patch<impl Serialize>,
     ) -> Result<K> {
-        read(self.send(self.request().patch_subresource("status", name, params, patch)).await?)
+        let request = self.request_builder().patch_subresource("status", name, params, patch);
+        decode_without_managed_fields(self.send(request).await?)
     }
 
     /// Posts to a subresource, which may respond with another kind.
@@ -208,13 +213,13 @@ impl<K: DeserializeOwned> Api<K> {
         params: &PostParams,
         object: &impl Serialize,
     ) -> Result<T> {
-        let object = body(object)?;
-        let request = self.request().create_subresource(subresource, name, params, object);
-        read(self.send(request).await?)
+        let object = encode_request_body(object)?;
+        let request = self.request_builder().create_subresource(subresource, name, params, object);
+        decode_without_managed_fields(self.send(request).await?)
     }
 }
 
-fn read<T: DeserializeOwned>(mut value: Value) -> Result<T> {
+fn decode_without_managed_fields<T: DeserializeOwned>(mut value: Value) -> Result<T> {
     drop_managed_fields(&mut value);
     decode(&value).map_err(Error::SerdeError)
 }
@@ -225,10 +230,10 @@ fn drop_managed_fields(object: &mut Value) {
     }
 }
 
-fn body(object: &impl Serialize) -> Result<Vec<u8>> {
-    text(encode(object))
+fn encode_request_body(object: &impl Serialize) -> Result<Vec<u8>> {
+    encoded_json_to_bytes(encode(object))
 }
 
-fn text(encoded: serde_json::Result<Value>) -> Result<Vec<u8>> {
+fn encoded_json_to_bytes(encoded: serde_json::Result<Value>) -> Result<Vec<u8>> {
     encoded.and_then(|value| serde_json::to_vec(&value)).map_err(Error::SerdeError)
 }

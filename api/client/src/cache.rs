@@ -34,22 +34,42 @@ impl<V: PartialEq> Cache<V> {
         change: Change<K>,
         project: impl FnOnce(K) -> Option<V>,
     ) -> bool {
-        let (key, new) = match change {
-            Change::Put(object) => (Key::of_object(&object), project(object)),
-            Change::Delete(object) => (Key::of_object(&object), None),
+        match change {
+            Change::Put(object) => {
+                let key = Key::of_object(&object);
+                let projection = project(object);
+                self.set_projection(key, projection)
+            }
+            Change::Delete(object) => self.set_projection(Key::of_object(&object), None),
             Change::Listing => {
+                // Collect the list separately, so that readers never see a part of it.
                 self.listing = Some(BTreeMap::new());
-                return false;
+                false
             }
             Change::Listed(_) => {
-                (self.objects, self.is_synced) = (self.listing.take().unwrap_or_default(), true);
-                return true;
+                // Replace all objects at once. This also removes the objects that were deleted.
+                self.objects = self.listing.take().unwrap_or_default();
+                self.is_synced = true;
+                true
             }
+        }
+    }
+
+    /// Stores the projection for `key`, or removes the key if `projection` is `None`. Returns
+    /// whether readers can see a difference.
+    fn set_projection(&mut self, key: Key, projection: Option<V>) -> bool {
+        let is_listing = self.listing.is_some();
+        let objects = match &mut self.listing {
+            Some(listed_objects) => listed_objects,
+            None => &mut self.objects,
         };
-        let objects = self.listing.as_mut().unwrap_or(&mut self.objects);
-        let has_changed = objects.remove(&key) != new;
-        objects.extend(new.map(|new| (key, new)));
-        has_changed && self.listing.is_none()
+
+        let old_projection = objects.remove(&key);
+        let has_changed = old_projection != projection;
+        if let Some(projection) = projection {
+            objects.insert(key, projection);
+        }
+        has_changed && !is_listing
     }
 
     /// The objects; `None` before the first complete list.
@@ -115,7 +135,7 @@ mod tests {
 
     use super::*;
 
-    fn put(name: &str) -> Change<Node> {
+    fn put_node(name: &str) -> Change<Node> {
         let metadata = ObjectMeta { name: Some(name.into()), ..ObjectMeta::default() };
         Change::Put(Node { metadata, ..Node::default() })
     }
@@ -127,12 +147,12 @@ mod tests {
         // An endpoint moves from `a` to `z`. Readers must see it all the time.
         let steps = [
             (Change::Listing, None, 0),
-            (put("a"), Some(()), 0),
-            (put("z"), None, 0),
+            (put_node("a"), Some(()), 0),
+            (put_node("z"), None, 0),
             (listed(), None, 1),
             (Change::Listing, None, 1),
-            (put("a"), None, 1),
-            (put("z"), Some(()), 1),
+            (put_node("a"), None, 1),
+            (put_node("z"), Some(()), 1),
             (listed(), None, 1),
         ];
         for (step, (change, projection, count)) in steps.into_iter().enumerate() {

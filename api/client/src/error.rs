@@ -38,12 +38,12 @@ mod tests {
 
     #[derive(Debug, thiserror::Error)]
     #[error("cannot make a pod")]
-    struct Failed(#[source] kube::Error);
+    struct PodCreationError(#[source] kube::Error);
 
     #[test]
     fn api_errors_show_the_servers_message() {
         let status = Status::failure("pods \"a\" is forbidden: exceeded quota", "Forbidden");
-        let refused = Failed(kube::Error::Api(Box::new(status)));
+        let refused = PodCreationError(kube::Error::Api(Box::new(status)));
         assert_eq!(chain(&refused), "cannot make a pod: pods \"a\" is forbidden: exceeded quota");
         let broken = std::io::Error::other("no route");
         assert_eq!(chain(&broken), "no route");

@@ -29,14 +29,14 @@ use tracing::{debug, warn};
 use crate::{Api, chain, is_namespace_terminating};
 
 /// Time within which a repeat increments the count; a later one is a new Event.
-const SERIES: Duration = Duration::from_secs(600);
+const SERIES_WINDOW: Duration = Duration::from_secs(600);
 /// Number of distinct events, and of token buckets, that are remembered.
-const REMEMBERED: usize = 4096;
+const MAX_REMEMBERED: usize = 4096;
 /// Number of events of one object and reason in a burst, and the time until one more may follow.
-const BURST: u64 = 25;
-const REFILL: Duration = Duration::from_secs(300);
+const BURST_SIZE: u64 = 25;
+const REFILL_INTERVAL: Duration = Duration::from_secs(300);
 /// Greatest length of a note in bytes, which `events.k8s.io` enforces.
-const MAX_NOTE: usize = 1024;
+const MAX_NOTE_BYTES: usize = 1024;
 
 /// Type of an event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -90,11 +90,16 @@ impl Recorder {
     /// A recorder, and the task that writes its events.
     pub fn new(client: Client, options: RecorderOptions) -> (Self, impl Future<Output = ()>) {
         let (events_tx, mut events_rx) = mpsc::channel(options.queue);
-        let (hasher, series, budgets) = Default::default();
-        let mut writer = Writer { client, options, hasher, series, budgets };
+        let mut writer = EventWriter {
+            client,
+            options,
+            hasher: RandomState::new(),
+            series: HashMap::new(),
+            token_buckets: HashMap::new(),
+        };
         let write = async move {
-            while let Some((event, at)) = events_rx.recv().await {
-                writer.take(&event, at).await;
+            while let Some((event, time)) = events_rx.recv().await {
+                writer.write_unless_rate_limited(&event, time).await;
             }
         };
         // Boxed, or each crate that runs it would compile it again.
@@ -132,33 +137,33 @@ impl Recorder {
 
 /// Remembers events and objects by their hashes: the texts would take most of an agent's
 /// memory.
-struct Writer {
+struct EventWriter {
     client: Client,
     options: RecorderOptions,
     hasher: RandomState,
-    series: HashMap<u64, Series>,
-    budgets: HashMap<u64, Budget>,
+    series: HashMap<u64, EventSeries>,
+    token_buckets: HashMap<u64, TokenBucket>,
 }
 
 /// A written Event and its repeats.
-struct Series {
+struct EventSeries {
     name: String,
     count: i32,
-    last: Instant,
+    last_seen: Instant,
 }
 
 /// Token bucket of one object and reason.
-struct Budget {
+struct TokenBucket {
     tokens: u64,
-    refilled: Instant,
+    refilled_at: Instant,
 }
 
-impl Writer {
-    async fn take(&mut self, event: &Event, at: Timestamp) {
+impl EventWriter {
+    async fn write_unless_rate_limited(&mut self, event: &Event, time: Timestamp) {
         if self.options.is_rate_limited && !self.take_token(event) {
             return;
         }
-        let Err(error) = self.write(event, at).await else { return };
+        let Err(error) = self.create_or_update_event(event, time).await else { return };
         let is_expected = is_namespace_terminating(&error)
             || matches!(&error, kube::Error::Api(status) if status.code == 404);
         let reason = &*event.reason;
@@ -172,70 +177,81 @@ impl Writer {
 
     fn take_token(&mut self, event: &Event) -> bool {
         let now = Instant::now();
-        make_room(&mut self.budgets, |budget| now - budget.refilled < REFILL);
+        make_room_for_entry(&mut self.token_buckets, |bucket| {
+            now - bucket.refilled_at < REFILL_INTERVAL
+        });
         let ObjectReference { kind, namespace, name, uid, .. } = &event.regarding;
         let key = self.hasher.hash_one((kind, namespace, name, uid, &event.reason));
-        let budget = self.budgets.entry(key).or_insert(Budget { tokens: BURST, refilled: now });
-        let refills = (now - budget.refilled).as_secs() / REFILL.as_secs();
+        let bucket = self
+            .token_buckets
+            .entry(key)
+            .or_insert(TokenBucket { tokens: BURST_SIZE, refilled_at: now });
+        let refills = (now - bucket.refilled_at).as_secs() / REFILL_INTERVAL.as_secs();
         if refills > 0 {
-            *budget = Budget { tokens: (budget.tokens + refills).min(BURST), refilled: now };
+            *bucket =
+                TokenBucket { tokens: (bucket.tokens + refills).min(BURST_SIZE), refilled_at: now };
         }
-        budget.tokens.checked_sub(1).map(|left| budget.tokens = left).is_some()
+        if bucket.tokens == 0 {
+            return false;
+        }
+        bucket.tokens -= 1;
+        true
     }
 
-    async fn write(&mut self, event: &Event, at: Timestamp) -> kube::Result<()> {
+    async fn create_or_update_event(&mut self, event: &Event, time: Timestamp) -> kube::Result<()> {
         let client = self.client.clone();
         let namespace = event.namespace();
         if event.action.is_some() {
             let api = Api::of_resource(client, "events.k8s.io", "v1", "events", namespace);
-            let event = event.with_action(at);
+            let event = event.to_events_v1_json(time);
             return api.create_for_metadata(&PostParams::default(), &event).await.map(drop);
         }
         let api: Api<core::Event> = Api::namespaced(client, namespace);
-        let is_open = |series: &Series| series.last.elapsed() < SERIES;
-        let key = event.hash(&self.hasher);
-        if let Some(series) = self.series.get_mut(&key).filter(|series| is_open(series)) {
-            (series.count, series.last) = (series.count + 1, Instant::now());
-            let patch = Patch::Merge(json!({"count": series.count, "lastTimestamp": Time(at)}));
+        let is_recent = |series: &EventSeries| series.last_seen.elapsed() < SERIES_WINDOW;
+        let key = event.series_key(&self.hasher);
+        if let Some(series) = self.series.get_mut(&key).filter(|series| is_recent(series)) {
+            series.count += 1;
+            series.last_seen = Instant::now();
+            let patch = Patch::Merge(json!({"count": series.count, "lastTimestamp": Time(time)}));
             match api.patch(&series.name, &PatchParams::default(), &patch).await {
                 // It has expired or was deleted: create a new one.
                 Err(kube::Error::Api(status)) if status.code == 404 => {}
                 patched => return patched.map(drop),
             }
         }
-        let name = event.name(&stamp(at));
-        let first = event.counted(name.clone(), at, &self.options.host);
+        let name = event.name_with_suffix(&event_name_suffix(time));
+        let first = event.to_core_event(name.clone(), time, &self.options.host);
         api.create_for_metadata(&PostParams::default(), &first).await?;
-        make_room(&mut self.series, is_open);
-        self.series.insert(key, Series { name, count: 1, last: Instant::now() });
+        make_room_for_entry(&mut self.series, is_recent);
+        self.series.insert(key, EventSeries { name, count: 1, last_seen: Instant::now() });
         Ok(())
     }
 }
 
 /// Makes room for one more entry: removes those without further use, or else all.
-fn make_room<V>(remembered: &mut HashMap<u64, V>, is_of_use: impl Fn(&V) -> bool) {
-    if remembered.len() >= REMEMBERED {
-        remembered.retain(|_, one| is_of_use(one));
+fn make_room_for_entry<V>(remembered: &mut HashMap<u64, V>, is_needed: impl Fn(&V) -> bool) {
+    if remembered.len() >= MAX_REMEMBERED {
+        remembered.retain(|_, entry| is_needed(entry));
     }
-    if remembered.len() >= REMEMBERED {
+    if remembered.len() >= MAX_REMEMBERED {
         remembered.clear();
     }
 }
 
 /// The end of an Event's name, as upstream.
-fn stamp(at: Timestamp) -> String {
-    format!("{:x}", at.as_nanosecond())
+fn event_name_suffix(time: Timestamp) -> String {
+    format!("{:x}", time.as_nanosecond())
 }
 
 impl Event {
     /// The object for a writer that reports a state and retries. Its name ends in `hash`, so the
     /// API server refuses a repeat, also by another process.
-    pub fn unique(&self, hash: &str, at: Timestamp) -> Value {
-        json!(self.counted(self.name(hash), at, &None))
+    pub fn unique(&self, hash: &str, time: Timestamp) -> Value {
+        json!(self.to_core_event(self.name_with_suffix(hash), time, &None))
     }
 
     /// Equal for repeats, also if the object has another revision by then.
-    fn hash(&self, hasher: &RandomState) -> u64 {
+    fn series_key(&self, hasher: &RandomState) -> u64 {
         let ObjectReference { kind, namespace, name, uid, field_path, .. } = &self.regarding;
         let object = (kind, namespace, name, uid, field_path);
         hasher.hash_one((object, self.component, self.severity, &self.reason, &self.message))
@@ -247,13 +263,13 @@ impl Event {
     }
 
     /// The object's name and a suffix, in at most 253 characters.
-    fn name(&self, suffix: &str) -> String {
+    fn name_with_suffix(&self, suffix: &str) -> String {
         let object = format!("{:.230}", self.regarding.name.as_deref().unwrap_or_default());
         format!("{}.{suffix}", object.trim_end_matches(['.', '-']))
     }
 
     /// The first Event of a series in the core API.
-    fn counted(&self, name: String, at: Timestamp, host: &Option<String>) -> core::Event {
+    fn to_core_event(&self, name: String, time: Timestamp, host: &Option<String>) -> core::Event {
         let name = Some(name);
         let namespace = Some(self.namespace().to_owned());
         let component = Some(self.component.to_owned());
@@ -264,8 +280,8 @@ impl Event {
             reason: Some(self.reason.to_string()),
             message: Some(self.message.clone()),
             count: Some(1),
-            first_timestamp: Some(Time(at)),
-            last_timestamp: Some(Time(at)),
+            first_timestamp: Some(Time(time)),
+            last_timestamp: Some(Time(time)),
             source: Some(EventSource { component: component.clone(), host: host.clone() }),
             reporting_component: component,
             reporting_instance: host.clone(),
@@ -274,13 +290,14 @@ impl Event {
     }
 
     /// The Event in `events.k8s.io`.
-    fn with_action(&self, at: Timestamp) -> Value {
+    fn to_events_v1_json(&self, time: Timestamp) -> Value {
         let (action, related) = self.action.clone().unwrap_or_default();
+        let name = self.name_with_suffix(&event_name_suffix(time));
         json!({
-            "apiVersion": "events.k8s.io/v1", "kind": "Event", "metadata": {"name": self.name(&stamp(at))},
+            "apiVersion": "events.k8s.io/v1", "kind": "Event", "metadata": {"name": name},
             "type": format!("{:?}", self.severity), "reason": self.reason, "action": action,
-            "note": self.message[..self.message.floor_char_boundary(MAX_NOTE)],
-            "eventTime": MicroTime(at), "regarding": self.regarding, "related": related,
+            "note": self.message[..self.message.floor_char_boundary(MAX_NOTE_BYTES)],
+            "eventTime": MicroTime(time), "regarding": self.regarding, "related": related,
             "reportingController": self.component, "reportingInstance": self.component,
         })
     }
@@ -301,7 +318,7 @@ mod tests {
             message: "é".repeat(5000),
             action: Some(("Scheduling", None)),
         };
-        let mut event = event.with_action(Timestamp::now());
+        let mut event = event.to_events_v1_json(Timestamp::now());
         event["metadata"]["namespace"] = json!("n");
         let kind = skiff_api::catalogue::find("events.k8s.io", "v1", "events").unwrap();
         assert_eq!(kind.behaviour.validate_create(&event), []);

@@ -13,25 +13,25 @@ use serde_json::{Map, Value};
 
 /// An object without its managed fields.
 #[derive(Clone, Debug)]
-pub(crate) struct Object {
+pub(crate) struct UntypedObject {
     value: Value,
     /// Name and revision, the metadata that `kube` requires.
     meta: ObjectMeta,
 }
 
-impl Object {
+impl UntypedObject {
     pub(crate) fn name(&self) -> Option<String> {
         self.meta.name.clone()
     }
 
-    pub(crate) fn value(&self) -> &Value {
+    pub(crate) fn as_json(&self) -> &Value {
         &self.value
     }
 }
 
-impl<'de> Deserialize<'de> for Object {
+impl<'de> Deserialize<'de> for UntypedObject {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let value = deserializer.deserialize_map(Without { omitted: None })?;
+        let value = deserializer.deserialize_map(KeySkippingVisitor { omitted: None })?;
         let metadata_field = |key: &str| Some(value["metadata"][key].as_str()?.to_owned());
         let meta = ObjectMeta {
             name: metadata_field("name"),
@@ -44,11 +44,11 @@ impl<'de> Deserialize<'de> for Object {
 
 /// Deserializes a JSON map without one key. Without a key it deserializes an
 /// object without the managed fields in its metadata.
-struct Without {
+struct KeySkippingVisitor {
     omitted: Option<&'static str>,
 }
 
-impl<'de> Visitor<'de> for Without {
+impl<'de> Visitor<'de> for KeySkippingVisitor {
     type Value = Value;
 
     fn expecting(&self, text: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -70,7 +70,7 @@ impl<'de> Visitor<'de> for Without {
     }
 }
 
-impl<'de> DeserializeSeed<'de> for Without {
+impl<'de> DeserializeSeed<'de> for KeySkippingVisitor {
     type Value = Value;
 
     fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<Value, D::Error> {
@@ -84,30 +84,30 @@ macro_rules! untyped_resource {
         type DynamicType = kube::core::ApiResource;
         type Scope = kube::core::DynamicResourceScope;
 
-        fn kind(of: &kube::core::ApiResource) -> std::borrow::Cow<'_, str> {
-            of.kind.as_str().into()
+        fn kind(resource: &kube::core::ApiResource) -> std::borrow::Cow<'_, str> {
+            resource.kind.as_str().into()
         }
 
-        fn group(of: &kube::core::ApiResource) -> std::borrow::Cow<'_, str> {
-            of.group.as_str().into()
+        fn group(resource: &kube::core::ApiResource) -> std::borrow::Cow<'_, str> {
+            resource.group.as_str().into()
         }
 
-        fn version(of: &kube::core::ApiResource) -> std::borrow::Cow<'_, str> {
-            of.version.as_str().into()
+        fn version(resource: &kube::core::ApiResource) -> std::borrow::Cow<'_, str> {
+            resource.version.as_str().into()
         }
 
-        fn api_version(of: &kube::core::ApiResource) -> std::borrow::Cow<'_, str> {
-            of.api_version.as_str().into()
+        fn api_version(resource: &kube::core::ApiResource) -> std::borrow::Cow<'_, str> {
+            resource.api_version.as_str().into()
         }
 
-        fn plural(of: &kube::core::ApiResource) -> std::borrow::Cow<'_, str> {
-            of.plural.as_str().into()
+        fn plural(resource: &kube::core::ApiResource) -> std::borrow::Cow<'_, str> {
+            resource.plural.as_str().into()
         }
     };
 }
 pub(crate) use untyped_resource;
 
-impl Resource for Object {
+impl Resource for UntypedObject {
     untyped_resource!();
 
     fn meta(&self) -> &ObjectMeta {
@@ -133,18 +133,18 @@ mod tests {
                 "managedFields": [{"manager": "somebody"}]},
             "data": {"metadata": "a key", "managedFields": "another"},
         });
-        let object: Object = serde_json::from_str(&whole.to_string()).unwrap();
+        let object: UntypedObject = serde_json::from_str(&whole.to_string()).unwrap();
         assert_eq!(object.meta().name.as_deref(), Some("m"));
         assert_eq!(object.meta().resource_version.as_deref(), Some("7"));
-        let mut rest = whole;
-        rest["metadata"].as_object_mut().unwrap().remove("managedFields");
-        assert_eq!(*object.value(), rest);
+        let mut expected = whole;
+        expected["metadata"].as_object_mut().unwrap().remove("managedFields");
+        assert_eq!(*object.as_json(), expected);
     }
 
     #[test]
     fn values_that_are_no_objects_are_refused() {
         for text in ["[]", "7", "{\"metadata\": 7}", "{\"metadata\": {\"name\": }}"] {
-            assert!(serde_json::from_str::<Object>(text).is_err(), "{text}");
+            assert!(serde_json::from_str::<UntypedObject>(text).is_err(), "{text}");
         }
     }
 }

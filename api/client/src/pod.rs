@@ -13,13 +13,13 @@ use kube::core::ObjectMeta;
 use serde::{Deserialize, Deserializer};
 use serde_json::value::RawValue;
 
-use crate::object::{Object, untyped_resource};
+use crate::object::{UntypedObject, untyped_resource};
 
 /// A pod without its managed fields, or an object that is no valid pod.
 #[derive(Clone, Debug)]
 pub(crate) enum WatchedPod {
     Valid(Box<Pod>),
-    Invalid(Box<Object>),
+    Invalid(Box<UntypedObject>),
 }
 
 impl<'de> Deserialize<'de> for WatchedPod {

@@ -9,7 +9,7 @@ use tokio::net::TcpStream;
 use tower::{BoxError, ServiceExt as _};
 
 /// Connects to `server`, through the proxy if there is one. Errors leave its password out.
-pub(crate) async fn dial(
+pub(crate) async fn connect_via_optional_proxy(
     tcp: HttpConnector,
     proxy: Option<Intercept>,
     server: Uri,
@@ -18,8 +18,10 @@ pub(crate) async fn dial(
     let url = proxy.uri();
     let stream = match url.scheme_str() {
         Some("http") => {
-            let tunnel = Tunnel::new(url.clone(), tcp);
-            let tunnel = proxy.basic_auth().cloned().into_iter().fold(tunnel, Tunnel::with_auth);
+            let mut tunnel = Tunnel::new(url.clone(), tcp);
+            if let Some(credentials) = proxy.basic_auth() {
+                tunnel = tunnel.with_auth(credentials.clone());
+            }
             tunnel.oneshot(server).await.map_err(|error| crate::chain(&error))
         }
         Some("socks5" | "socks5h") => {

@@ -14,7 +14,7 @@ use kube::client::Body;
 use kube::core::Status;
 
 /// The cause in such a response.
-const CAUSE: &str = "NoQuorum";
+const NO_QUORUM_CAUSE: &str = "NoQuorum";
 
 /// Wraps a client. If a response shows that another server might do better, `lost` is called
 /// with the local address of the connection. The caller still gets the response.
@@ -24,15 +24,17 @@ pub fn on_lost_quorum(client: Client, lost: impl Fn(SocketAddr) + Send + Sync + 
         let client = client.clone();
         let lost = Arc::clone(&lost);
         async move {
-            let answer = client.send(request).await?;
-            if !matches!(answer.status().as_u16(), 401 | 500..=504) {
-                return Ok(answer);
+            let response = client.send(request).await?;
+            if !matches!(response.status().as_u16(), 401 | 500..=504) {
+                return Ok(response);
             }
-            let own = answer.extensions().get::<HttpInfo>().map(HttpInfo::local_addr);
-            let (head, body) = answer.into_parts();
+            let local_address = response.extensions().get::<HttpInfo>().map(HttpInfo::local_addr);
+            let (head, body) = response.into_parts();
             let body = body.collect_bytes().await?;
-            if let Some(own) = own.filter(|_| is_servers_fault(head.status.as_u16(), &body)) {
-                lost(own);
+            if let Some(local_address) = local_address
+                && is_server_specific_failure(head.status.as_u16(), &body)
+            {
+                lost(local_address);
             }
             Ok::<_, kube::Error>(http::Response::from_parts(head, Body::from(body.to_vec())))
         }
@@ -40,18 +42,19 @@ pub fn on_lost_quorum(client: Client, lost: impl Fn(SocketAddr) + Send + Sync + 
     Client::new(service, "default")
 }
 
-fn is_servers_fault(code: u16, body: &[u8]) -> bool {
+fn is_server_specific_failure(code: u16, body: &[u8]) -> bool {
     match code {
-        504 => has_no_quorum(body),
+        504 => reports_lost_quorum(body),
         // A server with a wrong clock refuses good credentials. A webhook fails on all servers.
         _ => !String::from_utf8_lossy(body).contains("webhook"),
     }
 }
 
-fn has_no_quorum(body: &[u8]) -> bool {
+fn reports_lost_quorum(body: &[u8]) -> bool {
     // Other requests time out, too, such as a list that waits for a revision.
-    let causes = serde_json::from_slice::<Status>(body).ok().and_then(|status| status.details);
-    causes.is_some_and(|details| details.causes.iter().any(|cause| cause.reason == CAUSE))
+    let details = serde_json::from_slice::<Status>(body).ok().and_then(|status| status.details);
+    details
+        .is_some_and(|details| details.causes.iter().any(|cause| cause.reason == NO_QUORUM_CAUSE))
 }
 
 #[cfg(test)]
@@ -60,15 +63,18 @@ mod tests {
 
     use super::*;
 
-    fn client_of(code: u16, body: &'static str) -> (Client, mpsc::Receiver<SocketAddr>) {
+    fn client_with_fixed_response(
+        code: u16,
+        body: &'static str,
+    ) -> (Client, mpsc::Receiver<SocketAddr>) {
         let service = tower::service_fn(move |_: http::Request<Body>| async move {
-            let mut answer = http::Response::new(Body::from(body.as_bytes().to_vec()));
-            *answer.status_mut() = http::StatusCode::from_u16(code).unwrap();
-            Ok::<_, kube::Error>(answer)
+            let mut response = http::Response::new(Body::from(body.as_bytes().to_vec()));
+            *response.status_mut() = http::StatusCode::from_u16(code).unwrap();
+            Ok::<_, kube::Error>(response)
         });
         let (lost_tx, lost_rx) = mpsc::channel();
         let client = Client::new(service, "default");
-        (on_lost_quorum(client, move |own| lost_tx.send(own).unwrap()), lost_rx)
+        (on_lost_quorum(client, move |address| lost_tx.send(address).unwrap()), lost_rx)
     }
 
     #[test]
@@ -81,23 +87,26 @@ mod tests {
             ("", false),
         ];
         for (body, expected) in cases {
-            assert_eq!(is_servers_fault(504, body.as_bytes()), expected, "{body}");
+            assert_eq!(is_server_specific_failure(504, body.as_bytes()), expected, "{body}");
         }
-        assert!(is_servers_fault(401, b"") && is_servers_fault(500, b"the store failed"));
-        assert!(!is_servers_fault(500, b"failed calling webhook"));
+        assert!(
+            is_server_specific_failure(401, b"")
+                && is_server_specific_failure(500, b"the store failed")
+        );
+        assert!(!is_server_specific_failure(500, b"failed calling webhook"));
     }
 
     #[tokio::test]
     async fn the_caller_gets_the_response_too() {
         let body = r#"{"status":"Failure","code":504,"reason":"Timeout","message":"no quorum",
             "details":{"causes":[{"reason":"NoQuorum","message":"m"}]}}"#;
-        let (client, lost) = client_of(504, body);
+        let (client, lost) = client_with_fixed_response(504, body);
         let request = || http::Request::get("/").body(Vec::new()).unwrap();
         let error = client.request_text(request()).await.unwrap_err();
         assert!(matches!(error, kube::Error::Api(status) if status.message == "no quorum"));
         // The fake client has no connection whose address could be reported.
         assert!(lost.try_recv().is_err());
-        let (client, _) = client_of(200, "ok");
+        let (client, _) = client_with_fixed_response(200, "ok");
         assert_eq!(client.request_text(request()).await.unwrap(), "ok");
     }
 }

@@ -37,20 +37,46 @@ pub enum Change<K, Id = ()> {
     Listed(BTreeSet<Id>),
 }
 
-/// Follows the objects of one kind forever. `Id` is the type of their keys.
+/// Lists and watches the objects of one kind forever, and reports each [`Change`].
+///
+/// `K` is the type of the objects, and `Id` is the type of their keys.
 pub struct Reflector<K, Id = ()> {
+    /// The name of the watched kind, for log lines.
     kind: String,
+    /// The events of the underlying watch.
     events: BoxStream<'static, Result<Event<K>>>,
-    key: Box<dyn Fn(&K) -> Id + Send + Sync>,
-    /// The keys that the running list has shown so far.
-    listing: Option<BTreeSet<Id>>,
+    /// The function that computes the key of an object.
+    key_of: Box<dyn Fn(&K) -> Id + Send + Sync>,
+    /// The function that logs an error of the watch. It receives the kind and the error's text.
+    log_error: fn(&str, String),
+    progress: ListProgress<Id>,
+    buffer: ListBuffer<K>,
+    retry: ListRetry,
+}
+
+/// The state of a reflector's current list, and the results of its earlier lists.
+struct ListProgress<Id> {
+    /// The keys that the current list has delivered so far. `None` if no list is in progress.
+    listed_keys: Option<BTreeSet<Id>>,
+    /// Whether at least one list has been completed.
     is_synced: bool,
-    list_error: Option<kube::Error>,
-    log: fn(&str, String),
-    /// Listed objects that wait for the end of their list; see [`Self::whole_lists`].
-    held: Option<VecDeque<K>>,
-    is_releasing: bool,
-    list_delays: Option<Delays>,
+    /// The error of the last failed list. A successful list clears the error.
+    last_error: Option<kube::Error>,
+}
+
+/// A buffer that delays listed objects until their list is complete.
+struct ListBuffer<K> {
+    /// The delayed objects. `None` unless [`Reflector::whole_lists`] has turned buffering on.
+    objects: Option<VecDeque<K>>,
+    /// Whether the whole list has arrived, and the reflector is now passing it to the caller.
+    is_draining: bool,
+}
+
+/// The back-off between a failed list and the next attempt.
+struct ListRetry {
+    /// The lengths of the pauses. `None` unless [`Reflector::list_delays`] was called.
+    delays: Option<Delays>,
+    /// The time at which the current pause ends. `None` if the reflector is not pausing.
     paused_until: Option<Instant>,
 }
 
@@ -62,137 +88,213 @@ impl<K: Resource<DynamicType = ()> + DeserializeOwned + Send + 'static> Reflecto
 }
 
 impl<K> Reflector<K> {
-    /// Follows the events of any watch. `kind` names it in the log.
+    /// Creates a reflector that reads the events of an existing watch. `kind` is the name of the
+    /// watched kind in log lines.
     pub fn over(kind: &str, events: BoxStream<'static, Result<Event<K>>>) -> Self {
-        Reflector::keyed_over(kind, events, |_| ())
+        Reflector::with_key_function(kind, events, |_| ())
     }
 
-    /// Collects the keys of each list for [`Change::Listed`].
+    /// Sets the function that computes the key of an object. [`Change::Listed`] then contains the
+    /// keys of all listed objects.
     pub fn keyed<Id: Ord>(
         self,
         key: impl Fn(&K) -> Id + Send + Sync + 'static,
     ) -> Reflector<K, Id> {
-        let Self { kind, events, log, held, list_delays, .. } = self;
-        Reflector { log, held, list_delays, ..Reflector::keyed_over(&kind, events, key) }
+        // The key's type changes, so create a new reflector and carry the settings over.
+        let mut reflector: Reflector<K, Id> =
+            Reflector::with_key_function(&self.kind, self.events, key);
+        reflector.log_error = self.log_error;
+        reflector.buffer.objects = self.buffer.objects;
+        reflector.retry.delays = self.retry.delays;
+        reflector
     }
 }
 
 impl<K, Id: Ord> Reflector<K, Id> {
-    fn keyed_over(
+    /// Creates a reflector with the default settings, whose keys come from `key_of`.
+    fn with_key_function(
         kind: &str,
         events: BoxStream<'static, Result<Event<K>>>,
-        key: impl Fn(&K) -> Id + Send + Sync + 'static,
+        key_of: impl Fn(&K) -> Id + Send + Sync + 'static,
     ) -> Self {
         Self {
             kind: kind.to_owned(),
             events,
-            key: Box::new(key),
-            listing: None,
-            is_synced: false,
-            list_error: None,
-            log: |kind, error| debug!(kind, error, "watch interrupted, will resume"),
-            held: None,
-            is_releasing: false,
-            list_delays: None,
-            paused_until: None,
+            key_of: Box::new(key_of),
+            log_error: |kind, error| debug!(kind, error, "watch interrupted, will resume"),
+            progress: ListProgress { listed_keys: None, is_synced: false, last_error: None },
+            buffer: ListBuffer { objects: None, is_draining: false },
+            retry: ListRetry { delays: None, paused_until: None },
         }
     }
 
-    /// Gives the kind and each error to `log`; see [`warnings!`](crate::warnings).
-    pub fn logging(self, log: fn(&str, String)) -> Self {
-        Self { log, ..self }
+    /// Sets the function that logs the errors of the watch. `log` receives the kind and the
+    /// error's text. [`warnings!`](crate::warnings) creates such a function.
+    pub fn logging(mut self, log: fn(&str, String)) -> Self {
+        self.log_error = log;
+        self
     }
 
-    /// Holds listed objects back until their list is complete, for a copy that others read
-    /// meanwhile and that must not mix two revisions for long.
-    pub fn whole_lists(self) -> Self {
-        Self { held: Some(VecDeque::new()), ..self }
+    /// Makes the reflector buffer listed objects until their list is complete.
+    ///
+    /// Use this if other tasks read the local copy during a list, and the copy must not contain
+    /// a mix of two revisions for long.
+    pub fn whole_lists(mut self) -> Self {
+        self.buffer.objects = Some(VecDeque::new());
+        self
     }
 
-    /// Pauses after each failed list. The watch's own back-off does not grow then, because
+    /// Makes the reflector pause for the next of the `delays` after each failed list.
+    ///
+    /// The watch has a back-off too, but that back-off does not grow while lists fail, because
     /// every attempt to list resets it.
-    pub fn list_delays(self, delays: Delays) -> Self {
-        Self { list_delays: Some(delays), ..self }
+    pub fn list_delays(mut self, delays: Delays) -> Self {
+        self.retry.delays = Some(delays);
+        self
     }
 
-    /// Whether a list was ever complete. Before that, the absence of an object means nothing.
+    /// Returns whether at least one list has been completed. Until then, an object that is
+    /// missing from the local copy may still exist in the cluster.
     pub fn is_synced(&self) -> bool {
-        self.is_synced
+        self.progress.is_synced
     }
 
-    /// Whether a list has begun and is not yet complete.
+    /// Returns whether a list has begun and is not complete yet.
     pub fn is_listing(&self) -> bool {
-        self.listing.is_some()
+        self.progress.listed_keys.is_some()
     }
 
-    /// The error of the last failed list, until a list succeeds.
+    /// Returns the error of the last failed list, or `None` if no list has failed since the last
+    /// successful list.
     pub fn list_error(&self) -> Option<&kube::Error> {
-        self.list_error.as_ref()
+        self.progress.last_error.as_ref()
     }
 
-    /// Waits for the next change. Cancel-safe.
+    /// Waits for the next change. This method is cancel-safe: no change is lost if the future is
+    /// dropped.
     pub async fn next(&mut self) -> Change<K, Id> {
         loop {
-            if self.is_releasing {
-                let held = self.held.as_mut().and_then(VecDeque::pop_front);
-                return match held {
-                    Some(object) => self.put_listed(object),
-                    None => self.end_list(),
-                };
+            // Deliver the rest of a complete list before reading any newer event.
+            if self.buffer.is_draining {
+                return self.next_from_buffer();
             }
-            if let Some(until) = self.paused_until {
-                sleep_until(until).await;
-                self.paused_until = None;
+
+            // After a failed list, pause before the watch tries again.
+            if let Some(pause_end) = self.retry.paused_until {
+                sleep_until(pause_end).await;
+                self.retry.paused_until = None;
             }
-            match self.events.next().await {
-                Some(Ok(Event::Init)) => return self.begin_list(),
-                Some(Ok(Event::InitApply(object))) => match &mut self.held {
-                    Some(held) => held.push_back(object),
-                    None => return self.put_listed(object),
-                },
-                Some(Ok(Event::InitDone)) => self.is_releasing = true,
-                Some(Ok(Event::Apply(object))) => return Change::Put(object),
-                Some(Ok(Event::Delete(object))) => return Change::Delete(object),
-                Some(Err(error)) => {
-                    (self.log)(&self.kind, chain(&error));
-                    if let Error::InitialListFailed(error) = error {
-                        let delay = self.list_delays.as_mut().and_then(Delays::next);
-                        self.paused_until = delay.map(|delay| Instant::now() + delay);
-                        self.list_error = Some(error);
-                        return self.begin_list();
-                    }
-                }
-                // Only the scripted watches of tests end.
+
+            // Read one event. Some events cause no change, and then the loop reads another event.
+            let change = match self.events.next().await {
+                Some(Ok(event)) => self.handle_event(event),
+                Some(Err(error)) => self.handle_error(error),
+                // A real watch never ends, but the fixed event streams in tests do.
                 None => return std::future::pending().await,
+            };
+            if let Some(change) = change {
+                return change;
             }
         }
     }
 
-    /// The changes as a stream, to merge those of several kinds.
+    /// Turns the reflector into a stream of changes, which can be merged with the streams of other
+    /// kinds.
     pub fn into_stream(self) -> BoxStream<'static, Change<K, Id>>
     where
         K: Send + 'static,
         Id: Send + 'static,
     {
-        stream::unfold(self, |mut this| async { Some((this.next().await, this)) }).boxed()
+        let changes = stream::unfold(self, |mut reflector| async move {
+            let change = reflector.next().await;
+            Some((change, reflector))
+        });
+        changes.boxed()
     }
 
+    /// Converts an event of the watch into a change. Returns `None` if there is no change to
+    /// report yet.
+    fn handle_event(&mut self, event: Event<K>) -> Option<Change<K, Id>> {
+        match event {
+            // A list arrives as `Init`, then one `InitApply` for each object, then `InitDone`.
+            Event::Init => Some(self.begin_list()),
+            Event::InitApply(object) => {
+                if let Some(buffered_objects) = &mut self.buffer.objects {
+                    buffered_objects.push_back(object);
+                    return None;
+                }
+                Some(self.report_listed_object(object))
+            }
+            Event::InitDone => {
+                self.buffer.is_draining = true;
+                None
+            }
+
+            // After the list, each event describes a change of one object.
+            Event::Apply(object) => Some(Change::Put(object)),
+            Event::Delete(object) => Some(Change::Delete(object)),
+        }
+    }
+
+    /// Logs an error of the watch. If a list has failed, returns the change that starts the list
+    /// again. The watch recovers from all other errors by itself.
+    fn handle_error(&mut self, error: Error) -> Option<Change<K, Id>> {
+        (self.log_error)(&self.kind, chain(&error));
+        let Error::InitialListFailed(list_error) = error else {
+            return None;
+        };
+
+        let delay = self.retry.delays.as_mut().and_then(Delays::next);
+        self.retry.paused_until = delay.map(|delay| Instant::now() + delay);
+        self.progress.last_error = Some(list_error);
+        Some(self.begin_list())
+    }
+
+    /// Reports the next buffered object of a complete list, or the end of the list if no object is
+    /// left.
+    fn next_from_buffer(&mut self) -> Change<K, Id> {
+        let next_object = self.buffer.objects.as_mut().and_then(VecDeque::pop_front);
+        match next_object {
+            Some(object) => self.report_listed_object(object),
+            None => self.end_list(),
+        }
+    }
+
+    /// Starts a new list, and discards the keys and objects of any unfinished list.
     fn begin_list(&mut self) -> Change<K, Id> {
-        self.listing = Some(BTreeSet::new());
-        self.held.iter_mut().for_each(VecDeque::clear);
+        self.progress.listed_keys = Some(BTreeSet::new());
+        if let Some(buffered_objects) = &mut self.buffer.objects {
+            buffered_objects.clear();
+        }
         Change::Listing
     }
 
-    fn put_listed(&mut self, object: K) -> Change<K, Id> {
-        self.listing.get_or_insert_default().insert((self.key)(&object));
+    /// Records the key of a listed object, and returns the change that stores the object.
+    fn report_listed_object(&mut self, object: K) -> Change<K, Id> {
+        let listed_keys = self.progress.listed_keys.get_or_insert_default();
+        let key = (self.key_of)(&object);
+        listed_keys.insert(key);
         Change::Put(object)
     }
 
+    /// Records that the list has succeeded, and returns the change that contains the list's keys.
     fn end_list(&mut self) -> Change<K, Id> {
-        (self.is_synced, self.is_releasing, self.list_error) = (true, false, None);
-        self.held.iter_mut().for_each(VecDeque::shrink_to_fit);
-        self.list_delays.iter_mut().for_each(Delays::reset);
-        Change::Listed(self.listing.take().unwrap_or_default())
+        self.progress.is_synced = true;
+        self.progress.last_error = None;
+
+        // The buffer is not needed until the next list, so free its memory.
+        self.buffer.is_draining = false;
+        if let Some(buffered_objects) = &mut self.buffer.objects {
+            buffered_objects.shrink_to_fit();
+        }
+
+        // If a later list fails, the back-off starts with the shortest delay again.
+        if let Some(delays) = &mut self.retry.delays {
+            delays.reset();
+        }
+
+        let listed_keys = self.progress.listed_keys.take().unwrap_or_default();
+        Change::Listed(listed_keys)
     }
 }
 
@@ -227,8 +329,9 @@ impl Iterator for Delays {
     type Item = Duration;
 
     fn next(&mut self) -> Option<Duration> {
-        let doubled = (self.next * 2).min(self.longest);
-        Some(std::mem::replace(&mut self.next, doubled))
+        let delay = self.next;
+        self.next = (delay * 2).min(self.longest);
+        Some(delay)
     }
 }
 
@@ -245,7 +348,7 @@ mod tests {
     use super::*;
 
     /// A list that fails after `a`, and a complete one of `b`.
-    fn interrupted() -> Reflector<char, char> {
+    fn reflector_with_failed_list() -> Reflector<char, char> {
         let refusal = kube::Error::Api(Box::new(Status::failure("no", "Forbidden")));
         let failed =
             [Ok(Event::Init), Ok(Event::InitApply('a')), Err(Error::InitialListFailed(refusal))];
@@ -254,7 +357,7 @@ mod tests {
         Reflector::over("letters", events.boxed()).keyed(|letter| *letter)
     }
 
-    async fn until_synced(mut reflector: Reflector<char, char>) -> String {
+    async fn changes_until_synced(mut reflector: Reflector<char, char>) -> String {
         let mut changes = Vec::new();
         while !reflector.is_synced() {
             changes.push(reflector.next().await);
@@ -264,15 +367,17 @@ mod tests {
 
     #[tokio::test]
     async fn only_a_complete_list_deletes() {
-        let changes = until_synced(interrupted()).await;
+        let changes = changes_until_synced(reflector_with_failed_list()).await;
         assert_eq!(changes, "[Listing, Put('a'), Listing, Listing, Put('b'), Listed({'b'})]");
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_failed_list_is_held_back_and_followed_by_a_pause() {
         let began = Instant::now();
-        let changes =
-            until_synced(interrupted().whole_lists().list_delays(Delays::ONE_SECOND)).await;
+        let changes = changes_until_synced(
+            reflector_with_failed_list().whole_lists().list_delays(Delays::ONE_SECOND),
+        )
+        .await;
         assert_eq!(changes, "[Listing, Listing, Listing, Put('b'), Listed({'b'})]");
         assert_eq!(began.elapsed(), Duration::from_secs(1));
     }

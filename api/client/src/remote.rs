@@ -21,11 +21,11 @@ use skiff_http::Trust;
 use tower::ServiceBuilder;
 
 /// Idle time after which keep-alive probes are sent.
-const KEEPALIVE: Duration = Duration::from_secs(10);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 /// Number of unanswered probes that end a connection without [`UNANSWERED`].
-const PROBES: u32 = 3;
+const KEEPALIVE_PROBES: u32 = 3;
 /// Time-out for unacknowledged data and probes.
-const UNANSWERED: Duration = Duration::from_secs(20);
+const UNACKNOWLEDGED_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Client credentials.
 pub enum Credentials {
@@ -68,7 +68,7 @@ pub fn connect(
         .with_tls_config(skiff_http::client_config(Trust::Roots(Arc::new(roots)), identity, &[]))
         .https_only()
         .enable_http1()
-        .wrap_connector(connector());
+        .wrap_connector(keepalive_connector());
     let service = ServiceBuilder::new()
         .map_request(move |mut request: http::Request<Body>| {
             let headers = request.headers_mut();
@@ -81,43 +81,43 @@ pub fn connect(
     Ok(Client::new(service, "default"))
 }
 
-fn connector() -> HttpConnector {
+fn keepalive_connector() -> HttpConnector {
     let mut tcp = HttpConnector::new();
     tcp.enforce_http(false);
     tcp.set_nodelay(true);
     // Watches are silent for minutes; keep-alive detects dead connections.
-    tcp.set_keepalive(Some(KEEPALIVE));
-    tcp.set_keepalive_interval(Some(KEEPALIVE));
-    tcp.set_tcp_user_timeout(Some(UNANSWERED));
-    tcp.set_connect_timeout(Some(UNANSWERED));
+    tcp.set_keepalive(Some(KEEPALIVE_INTERVAL));
+    tcp.set_keepalive_interval(Some(KEEPALIVE_INTERVAL));
+    tcp.set_tcp_user_timeout(Some(UNACKNOWLEDGED_TIMEOUT));
+    tcp.set_connect_timeout(Some(UNACKNOWLEDGED_TIMEOUT));
     tcp
 }
 
 /// A connector for uploads and standard input, whose reader may pause for long. Linux would
 /// apply [`UNANSWERED`] to the full window of a live peer, too.
 fn stream_connector() -> HttpConnector {
-    let mut tcp = connector();
+    let mut tcp = keepalive_connector();
     tcp.set_tcp_user_timeout(None);
-    tcp.set_keepalive_retries(Some(PROBES));
+    tcp.set_keepalive_retries(Some(KEEPALIVE_PROBES));
     tcp
 }
 
 /// Makes the client of a pod's ServiceAccount. Unlike that of `kube`, it notices a master that
 /// is switched off.
 pub fn connect_in_pod(config: kube::Config) -> kube::Result<Client> {
-    with_config(config, None, connector(), None)
+    client_from_config(config, None, keepalive_connector(), None)
 }
 
 /// Makes the client of a kubeconfig. Unlike that of `kube`, it notices a master that is
 /// switched off. It uses no proxy and repeats no request.
 pub fn connect_with(config: kube::Config) -> kube::Result<Client> {
-    with_config(config, None, stream_connector(), None)
+    client_from_config(config, None, stream_connector(), None)
 }
 
 /// Makes the client of a kubeconfig, with an `identity` that `kube` cannot load itself, such as
 /// a version 1 certificate.
 pub fn connect_as(config: kube::Config, identity: CertifiedKey) -> kube::Result<Client> {
-    with_config(config, Some(identity), stream_connector(), None)
+    client_from_config(config, Some(identity), stream_connector(), None)
 }
 
 /// Makes a client like [`connect_with`] or [`connect_as`], which uses the `proxy_url`.
@@ -130,10 +130,10 @@ pub fn connect_through(
         let why = "proxy-url or HTTPS_PROXY must begin with http:// or socks5://";
         proxy.ok_or_else(|| kube::Error::Service(why.into()))
     });
-    with_config(config, identity, stream_connector(), proxy.transpose()?)
+    client_from_config(config, identity, stream_connector(), proxy.transpose()?)
 }
 
-fn with_config(
+fn client_from_config(
     mut config: kube::Config,
     identity: Option<CertifiedKey>,
     mut tcp: HttpConnector,
@@ -141,8 +141,10 @@ fn with_config(
 ) -> kube::Result<Client> {
     if identity.is_some() {
         let user = &mut config.auth_info;
-        (user.client_certificate, user.client_certificate_data) = (None, None);
-        (user.client_key, user.client_key_data) = (None, None);
+        user.client_certificate = None;
+        user.client_certificate_data = None;
+        user.client_key = None;
+        user.client_key_data = None;
     }
     // First, so that a credential plug-in that fails runs only once.
     let authentication = config.auth_layer()?;
@@ -156,7 +158,9 @@ fn with_config(
         https = https.with_server_name_resolver(hyper_rustls::FixedServerNameResolver::new(name));
     }
     tcp.set_connect_timeout(config.connect_timeout);
-    let tcp = tower::service_fn(move |to| crate::proxy::dial(tcp.clone(), proxy.clone(), to));
+    let tcp = tower::service_fn(move |server| {
+        crate::proxy::connect_via_optional_proxy(tcp.clone(), proxy.clone(), server)
+    });
     // The limit includes the handshake, because the kernel of a frozen server still accepts.
     let https = ServiceBuilder::new()
         .map_future(Box::pin)
@@ -187,29 +191,29 @@ mod tests {
 
     use super::*;
 
-    const FINE: &str = "HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\n{}";
+    const OK_RESPONSE: &str = "HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\n{}";
 
     /// A received request: its head, the number of client certificates, and the
     /// client's address.
     #[derive(Debug, Default, PartialEq)]
-    struct Heard {
+    struct ReceivedRequest {
         head: String,
         certificates: usize,
         from: Option<SocketAddr>,
     }
 
-    struct Authority(Issuer<'static, KeyPair>, CertificateDer<'static>);
+    struct TestCertificateAuthority(Issuer<'static, KeyPair>, CertificateDer<'static>);
 
-    fn authority() -> Authority {
+    fn new_authority() -> TestCertificateAuthority {
         let key = KeyPair::generate().unwrap();
         let mut params = CertificateParams::new([]).unwrap();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         let certificate = params.self_signed(&key).unwrap().der().clone();
-        Authority(Issuer::new(params, key), certificate)
+        TestCertificateAuthority(Issuer::new(params, key), certificate)
     }
 
-    impl Authority {
-        fn leaf(&self) -> (CertificateDer<'static>, PrivateKeyDer<'static>) {
+    impl TestCertificateAuthority {
+        fn issue_certificate(&self) -> (CertificateDer<'static>, PrivateKeyDer<'static>) {
             let key = KeyPair::generate().unwrap();
             let params = CertificateParams::new(["127.0.0.1".to_owned()]).unwrap();
             let certificate = params.signed_by(&key, &self.0).unwrap();
@@ -218,17 +222,17 @@ mod tests {
 
         /// Serves one request on a new connection. Returns the server's address
         /// and a handle for the received request, `None` if the handshake failed.
-        async fn serve(
+        async fn serve_one_request(
             &self,
-            answer: impl Into<String>,
-        ) -> (http::Uri, tokio::task::JoinHandle<Heard>) {
-            let answer = answer.into();
+            response: impl Into<String>,
+        ) -> (http::Uri, tokio::task::JoinHandle<ReceivedRequest>) {
+            let response = response.into();
             let provider = Arc::new(ring::default_provider());
             let mut roots = RootCertStore::empty();
             roots.add(self.1.clone()).unwrap();
             let roots = Arc::new(roots);
             let clients = WebPkiClientVerifier::builder_with_provider(roots, provider.clone());
-            let (certificate, key) = self.leaf();
+            let (certificate, key) = self.issue_certificate();
             let tls = ServerConfig::builder_with_provider(provider)
                 .with_safe_default_protocol_versions()
                 .unwrap()
@@ -242,32 +246,33 @@ mod tests {
                 let Ok(mut stream) = TlsAcceptor::from(Arc::new(tls)).accept(stream).await else {
                     return Default::default();
                 };
-                let shown = stream.get_ref().1.peer_certificates().map_or(0, <[_]>::len);
+                let certificate_count =
+                    stream.get_ref().1.peer_certificates().map_or(0, <[_]>::len);
                 let mut head = Vec::new();
                 while !head.ends_with(b"\r\n\r\n") {
                     head.push(stream.read_u8().await.unwrap());
                 }
-                stream.write_all(answer.as_bytes()).await.unwrap();
+                stream.write_all(response.as_bytes()).await.unwrap();
                 stream.shutdown().await.unwrap();
                 let head = String::from_utf8(head).unwrap().to_lowercase();
-                Heard { head, certificates: shown, from: Some(from) }
+                ReceivedRequest { head, certificates: certificate_count, from: Some(from) }
             });
             (format!("https://{address}").parse().unwrap(), served)
         }
     }
 
-    fn request() -> http::Request<Vec<u8>> {
+    fn version_request() -> http::Request<Vec<u8>> {
         http::Request::get("/version").body(Vec::new()).unwrap()
     }
 
     #[tokio::test]
     async fn a_token_is_sent_as_bearer() {
-        let authority = authority();
-        let (server, served) = authority.serve(FINE).await;
+        let authority = new_authority();
+        let (server, served) = authority.serve_one_request(OK_RESPONSE).await;
         let token = Credentials::Token("abc.def".into());
         let client = connect(server, authority.1, token, "program").unwrap();
-        assert_eq!(client.request_text(request()).await.unwrap(), "{}");
-        let Heard { head, certificates, .. } = served.await.unwrap();
+        assert_eq!(client.request_text(version_request()).await.unwrap(), "{}");
+        let ReceivedRequest { head, certificates, .. } = served.await.unwrap();
         assert!(head.starts_with("get /version http/1.1\r\n"), "{head}");
         assert!(head.contains("authorization: bearer abc.def\r\n"), "{head}");
         assert!(head.contains("user-agent: program\r\n"), "{head}");
@@ -276,41 +281,42 @@ mod tests {
 
     #[tokio::test]
     async fn a_client_certificate_is_sent_in_the_handshake() {
-        let authority = authority();
-        let (server, served) = authority.serve(FINE).await;
-        let (certificate, key) = authority.leaf();
+        let authority = new_authority();
+        let (server, served) = authority.serve_one_request(OK_RESPONSE).await;
+        let (certificate, key) = authority.issue_certificate();
         let provider = ring::default_provider();
         let key = CertifiedKey::from_der(vec![certificate], key, &provider).unwrap();
         let certificate = Credentials::Certificate(Arc::new(SingleCertAndKey::from(key)));
         let client = connect(server, authority.1, certificate, "program").unwrap();
-        assert_eq!(client.request_text(request()).await.unwrap(), "{}");
-        let Heard { head, certificates, .. } = served.await.unwrap();
+        assert_eq!(client.request_text(version_request()).await.unwrap(), "{}");
+        let ReceivedRequest { head, certificates, .. } = served.await.unwrap();
         assert!(!head.contains("authorization"), "{head}");
         assert_eq!(certificates, 1);
     }
 
     #[tokio::test]
     async fn a_server_with_another_ca_gets_no_request() {
-        let (server, served) = authority().serve(FINE).await;
+        let (server, served) = new_authority().serve_one_request(OK_RESPONSE).await;
         let token = Credentials::Token("abc.def".into());
-        let client = connect(server, authority().1, token, "program").unwrap();
-        client.request_text(request()).await.unwrap_err();
-        assert_eq!(served.await.unwrap(), Heard::default());
+        let client = connect(server, new_authority().1, token, "program").unwrap();
+        client.request_text(version_request()).await.unwrap_err();
+        assert_eq!(served.await.unwrap(), ReceivedRequest::default());
     }
 
     #[tokio::test]
     async fn the_connection_to_a_server_without_quorum_is_reported() {
-        let authority = authority();
+        let authority = new_authority();
         let status = r#"{"details":{"causes":[{"reason":"NoQuorum","message":"m"}]}}"#;
         let head = "HTTP/1.1 504 Gateway Timeout\r\ncontent-length";
         let answer = format!("{head}: {}\r\n\r\n{status}", status.len());
-        for (answer, expected) in [(answer.as_str(), true), (FINE, false)] {
-            let (server, served) = authority.serve(answer).await;
+        for (answer, expected) in [(answer.as_str(), true), (OK_RESPONSE, false)] {
+            let (server, served) = authority.serve_one_request(answer).await;
             let token = Credentials::Token("abc.def".into());
             let client = connect(server, authority.1.clone(), token, "program").unwrap();
             let (lost_tx, lost_rx) = std::sync::mpsc::channel();
-            let client = crate::on_lost_quorum(client, move |own| lost_tx.send(own).unwrap());
-            assert_eq!(client.request_text(request()).await.is_err(), expected);
+            let client =
+                crate::on_lost_quorum(client, move |address| lost_tx.send(address).unwrap());
+            assert_eq!(client.request_text(version_request()).await.is_err(), expected);
             let from = served.await.unwrap().from;
             assert_eq!(lost_rx.try_recv().ok(), from.filter(|_| expected));
         }
@@ -327,29 +333,33 @@ mod tests {
             ("\x7f\0\0\x01", "\x05\0\0\x01\0\0\0\0\0\0"),
         ];
         for (scheme, dialogue) in [("http", http.to_vec()), ("socks5", socks.to_vec())] {
-            let authority = authority();
-            let (server, _served) = authority.serve(FINE).await;
+            let authority = new_authority();
+            let (server, _served) = authority.serve_one_request(OK_RESPONSE).await;
             let proxy = TcpListener::bind("127.0.0.1:0").await.unwrap();
             let address = proxy.local_addr().unwrap();
             let mut config = kube::Config::new(server.clone());
             config.proxy_url = Some(format!("{scheme}://a:b%40@{address}").parse().unwrap());
             config.root_cert = Some(vec![authority.1.to_vec()]);
             tokio::spawn(async move {
-                let (mut near, _) = proxy.accept().await.unwrap();
+                let (mut client_stream, _) = proxy.accept().await.unwrap();
                 drop(proxy);
                 for (expected, answer) in dialogue {
-                    let mut heard = Vec::with_capacity(500);
-                    near.read_buf(&mut heard).await.unwrap();
-                    assert!(String::from_utf8_lossy(&heard).contains(expected), "{heard:?}");
-                    near.write_all(answer.as_bytes()).await.unwrap();
+                    let mut received = Vec::with_capacity(500);
+                    client_stream.read_buf(&mut received).await.unwrap();
+                    assert!(String::from_utf8_lossy(&received).contains(expected), "{received:?}");
+                    client_stream.write_all(answer.as_bytes()).await.unwrap();
                 }
-                let far = tokio::net::TcpStream::connect(server.authority().unwrap().as_str());
-                tokio::io::copy_bidirectional(&mut near, &mut far.await.unwrap()).await
+                let server_stream =
+                    tokio::net::TcpStream::connect(server.authority().unwrap().as_str());
+                tokio::io::copy_bidirectional(&mut client_stream, &mut server_stream.await.unwrap())
+                    .await
             });
-            let ask = async || connect_through(config.clone(), None)?.request_text(request()).await;
-            assert_eq!(ask().await.unwrap(), "{}");
-            let said = crate::chain(&ask().await.unwrap_err());
-            assert!(said.contains(&format!("proxy {scheme}://{address}/: ")), "{said}");
+            let send_request = async || {
+                connect_through(config.clone(), None)?.request_text(version_request()).await
+            };
+            assert_eq!(send_request().await.unwrap(), "{}");
+            let message = crate::chain(&send_request().await.unwrap_err());
+            assert!(message.contains(&format!("proxy {scheme}://{address}/: ")), "{message}");
         }
     }
 
@@ -357,10 +367,10 @@ mod tests {
     fn damaged_credentials_are_refused() {
         let server = http::Uri::from_static("https://127.0.0.1:1");
         let token = Credentials::Token("a\nb".into());
-        let refused = connect(server.clone(), authority().1, token, "program");
+        let refused = connect(server.clone(), new_authority().1, token, "program");
         assert!(matches!(refused, Err(RemoteError::Token(_))));
-        let nobody = CertificateDer::from(b"no certificate".to_vec());
-        let refused = connect(server, nobody, Credentials::Token("a".into()), "program");
+        let invalid_ca = CertificateDer::from(b"no certificate".to_vec());
+        let refused = connect(server, invalid_ca, Credentials::Token("a".into()), "program");
         assert!(matches!(refused, Err(RemoteError::Tls(_))));
     }
 }

@@ -11,31 +11,40 @@ use kube::{Client, Error, Resource, Result};
 use serde_json::Value;
 
 /// A request as `kube` builds it.
-pub(crate) type Built = Result<http::Request<Vec<u8>>, request::Error>;
+pub(crate) type BuiltRequest = Result<http::Request<Vec<u8>>, request::Error>;
 /// The functions of a [`Resource`] for its group, version, API version, kind and plural.
-pub(crate) type Names = [fn(&()) -> Cow<'_, str>; 5];
+pub(crate) type ResourceNameFunctions = [fn(&()) -> Cow<'_, str>; 5];
 
 /// A resource of a server, in one namespace or in all.
-pub(crate) struct Target {
+pub(crate) struct ResourceTarget {
     client: Client,
     resource: ApiResource,
     namespace: Option<String>,
-    pub(crate) path: Request,
+    pub(crate) request_builder: Request,
 }
 
-impl Target {
+impl ResourceTarget {
     pub(crate) fn new(client: Client, resource: ApiResource, namespace: Option<&str>) -> Arc<Self> {
-        let path = Request::new(DynamicObject::url_path(&resource, namespace));
-        Arc::new(Self { client, resource, namespace: namespace.map(str::to_owned), path })
+        let request_builder = Request::new(DynamicObject::url_path(&resource, namespace));
+        Arc::new(Self {
+            client,
+            resource,
+            namespace: namespace.map(str::to_owned),
+            request_builder,
+        })
     }
 
-    pub(crate) fn of_type(client: Client, names: Names, namespace: Option<&str>) -> Arc<Self> {
+    pub(crate) fn from_name_functions(
+        client: Client,
+        names: ResourceNameFunctions,
+        namespace: Option<&str>,
+    ) -> Arc<Self> {
         let [group, version, api_version, kind, plural] = names.map(|name| name(&()).into_owned());
         Self::new(client, ApiResource { group, version, api_version, kind, plural }, namespace)
     }
 
     /// Converts to `kube`'s API with objects as `T`.
-    pub(crate) fn of_kube<T>(&self) -> kube::Api<T>
+    pub(crate) fn to_kube_api<T>(&self) -> kube::Api<T>
     where
         T: Resource<DynamicType = ApiResource, Scope = DynamicResourceScope>,
     {
@@ -47,12 +56,15 @@ impl Target {
     }
 
     /// Sends a request and reads the response.
-    pub(crate) fn send(&self, request: Built) -> BoxFuture<'_, Result<Value>> {
+    pub(crate) fn send(&self, request: BuiltRequest) -> BoxFuture<'_, Result<Value>> {
         Box::pin(async move { self.client.request(request.map_err(Error::BuildRequest)?).await })
     }
 
     /// Sends a request and reads only the metadata of the response.
-    pub(crate) fn send_for_metadata(&self, request: Built) -> BoxFuture<'_, Result<ObjectMeta>> {
+    pub(crate) fn send_for_metadata(
+        &self,
+        request: BuiltRequest,
+    ) -> BoxFuture<'_, Result<ObjectMeta>> {
         Box::pin(async move {
             let text = self.client.request_text(request.map_err(Error::BuildRequest)?).await?;
             skiff_codec::parse_metadata(&text).map_err(Error::SerdeError)

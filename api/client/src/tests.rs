@@ -13,24 +13,24 @@ use serde_json::{Value, json};
 
 use super::*;
 
-type Log = Arc<Mutex<Vec<(Method, String, Value)>>>;
+type RequestLog = Arc<Mutex<Vec<(Method, String, Value)>>>;
 
 /// A client of a server that gives these responses in turn, and the log of its
 /// requests. After the last response the server hangs.
-fn server(answers: Vec<(StatusCode, Vec<Value>)>) -> (Client, Log) {
-    let log = Log::default();
-    let answers = Arc::new(Mutex::new(answers.into_iter()));
-    let asked = Arc::clone(&log);
+fn scripted_server(responses: Vec<(StatusCode, Vec<Value>)>) -> (Client, RequestLog) {
+    let log = RequestLog::default();
+    let responses = Arc::new(Mutex::new(responses.into_iter()));
+    let requests = Arc::clone(&log);
     let service = tower::service_fn(move |request: http::Request<Body>| {
-        let answers = Arc::clone(&answers);
-        let asked = Arc::clone(&asked);
+        let responses = Arc::clone(&responses);
+        let requests = Arc::clone(&requests);
         async move {
             let (head, body) = request.into_parts();
             let body = body.collect_bytes().await.unwrap();
             let body = serde_json::from_slice(&body).unwrap_or_default();
-            asked.lock().unwrap().push((head.method, head.uri.to_string(), body));
-            let answer = answers.lock().unwrap().next();
-            let Some((code, lines)) = answer else { return std::future::pending().await };
+            requests.lock().unwrap().push((head.method, head.uri.to_string(), body));
+            let response = responses.lock().unwrap().next();
+            let Some((code, lines)) = response else { return std::future::pending().await };
             let lines: Vec<String> = lines.iter().map(Value::to_string).collect();
             let body = Body::from(lines.join("\n").into_bytes());
             Ok::<_, Error>(Response::builder().status(code).body(body).unwrap())
@@ -39,7 +39,7 @@ fn server(answers: Vec<(StatusCode, Vec<Value>)>) -> (Client, Log) {
     (Client::new(service, "default"), log)
 }
 
-fn map(name: &str, color: &str) -> Value {
+fn config_map_json(name: &str, color: &str) -> Value {
     json!({
         "apiVersion": "v1", "kind": "ConfigMap",
         "metadata": {"name": name, "namespace": "a", "resourceVersion": "7",
@@ -48,36 +48,39 @@ fn map(name: &str, color: &str) -> Value {
     })
 }
 
-fn color(map: &ConfigMap) -> &str {
+fn color_of_config_map(map: &ConfigMap) -> &str {
     assert_eq!(map.metadata.managed_fields, None, "nobody reads them");
     &map.data.as_ref().unwrap()["color"]
 }
 
 #[tokio::test]
 async fn calls_carry_typed_objects() {
-    let answer = |value: Value| (StatusCode::OK, vec![value]);
-    let (client, log) = server(vec![
-        answer(map("m", "red")),
-        answer(json!({"kind": "ConfigMapList", "items": [map("m", "red"), map("n", "blue")]})),
-        answer(map("m", "green")),
-        answer(map("m", "grey")),
-        answer(json!({"kind": "Status", "status": "Success"})),
+    let ok_response = |value: Value| (StatusCode::OK, vec![value]);
+    let (client, log) = scripted_server(vec![
+        ok_response(config_map_json("m", "red")),
+        ok_response(json!({
+            "kind": "ConfigMapList",
+            "items": [config_map_json("m", "red"), config_map_json("n", "blue")],
+        })),
+        ok_response(config_map_json("m", "green")),
+        ok_response(config_map_json("m", "grey")),
+        ok_response(json!({"kind": "Status", "status": "Success"})),
     ]);
     let api: Api<ConfigMap> = Api::namespaced(client, "a");
     let mut object = api.get("m").await.unwrap();
-    assert_eq!(color(&object), "red");
+    assert_eq!(color_of_config_map(&object), "red");
     let listed = api.list(&ListParams::default().labels("x=y")).await.unwrap();
-    assert_eq!(listed.iter().map(color).collect::<Vec<_>>(), ["red", "blue"]);
+    assert_eq!(listed.iter().map(color_of_config_map).collect::<Vec<_>>(), ["red", "blue"]);
     object.data.as_mut().unwrap().insert("color".into(), "green".into());
     let written = api.replace("m", &PostParams::default(), &object).await.unwrap();
-    assert_eq!(color(&written), "green");
+    assert_eq!(color_of_config_map(&written), "green");
     let patch = Patch::Merge(json!({"data": {"color": "grey"}}));
     let patched = api.patch("m", &PatchParams::default(), &patch).await.unwrap();
-    assert_eq!(color(&patched), "grey");
+    assert_eq!(color_of_config_map(&patched), "grey");
     api.delete("m", &DeleteParams::default()).await.unwrap();
 
-    let asked = log.lock().unwrap();
-    let lines: Vec<_> = asked.iter().map(|(method, uri, _)| format!("{method} {uri}")).collect();
+    let requests = log.lock().unwrap();
+    let lines: Vec<_> = requests.iter().map(|(method, uri, _)| format!("{method} {uri}")).collect();
     let path = "/api/v1/namespaces/a/configmaps";
     assert_eq!(
         lines,
@@ -89,8 +92,8 @@ async fn calls_carry_typed_objects() {
             format!("DELETE {path}/m?"),
         ]
     );
-    assert_eq!(asked[2].2["data"]["color"], "green");
-    assert_eq!(asked[3].2, json!({"data": {"color": "grey"}}));
+    assert_eq!(requests[2].2["data"]["color"], "green");
+    assert_eq!(requests[3].2, json!({"data": {"color": "grey"}}));
 }
 
 #[tokio::test]
@@ -102,7 +105,7 @@ async fn refusals_and_malformed_responses_are_errors() {
         });
         (code, vec![status])
     };
-    let (client, _) = server(vec![
+    let (client, _) = scripted_server(vec![
         refusal(StatusCode::NOT_FOUND, "NotFound"),
         refusal(StatusCode::FORBIDDEN, "Forbidden"),
         refusal(StatusCode::CONFLICT, "AlreadyExists"),
@@ -120,21 +123,21 @@ async fn refusals_and_malformed_responses_are_errors() {
 
 #[tokio::test]
 async fn a_watch_yields_typed_events_and_skips_malformed_objects() {
-    let mut broken = map("broken", "red");
+    let mut broken = config_map_json("broken", "red");
     broken["data"] = json!(5);
     let list = json!({
         "kind": "ConfigMapList", "apiVersion": "v1", "metadata": {"resourceVersion": "7"},
-        "items": [map("m", "red"), broken],
+        "items": [config_map_json("m", "red"), broken],
     });
     let change = |kind: &str, object: Value| json!({"type": kind, "object": object});
-    let (client, log) = server(vec![
+    let (client, log) = scripted_server(vec![
         (StatusCode::OK, vec![list]),
         (
             StatusCode::OK,
             vec![
                 change("MODIFIED", broken),
-                change("MODIFIED", map("m", "blue")),
-                change("DELETED", map("m", "blue")),
+                change("MODIFIED", config_map_json("m", "blue")),
+                change("DELETED", config_map_json("m", "blue")),
             ],
         ),
     ]);
@@ -143,10 +146,10 @@ async fn a_watch_yields_typed_events_and_skips_malformed_objects() {
     for _ in 0..5 {
         seen.push(match events.next().await.unwrap().unwrap() {
             Event::Init => "init".to_owned(),
-            Event::InitApply(map) => format!("listed {}", color(&map)),
+            Event::InitApply(map) => format!("listed {}", color_of_config_map(&map)),
             Event::InitDone => "done".to_owned(),
-            Event::Apply(map) => format!("changed {}", color(&map)),
-            Event::Delete(map) => format!("deleted {}", color(&map)),
+            Event::Apply(map) => format!("changed {}", color_of_config_map(&map)),
+            Event::Delete(map) => format!("deleted {}", color_of_config_map(&map)),
         });
     }
     assert_eq!(seen, ["init", "listed red", "done", "changed blue", "deleted blue"]);
@@ -162,7 +165,7 @@ async fn a_watch_lists_again_only_if_its_revision_is_useless() {
         (500, "", true),
         (504, "NoQuorum", false),
     ];
-    for (code, cause, lists) in cases {
+    for (code, cause, lists_again) in cases {
         let list = json!({"metadata": {"resourceVersion": "7"}, "items": []});
         let status = json!({
             "kind": "Status", "apiVersion": "v1", "status": "Failure", "message": "no",
@@ -171,12 +174,13 @@ async fn a_watch_lists_again_only_if_its_revision_is_useless() {
         let as_event = (StatusCode::OK, vec![json!({"type": "ERROR", "object": status})]);
         let as_response = (StatusCode::from_u16(code).unwrap(), vec![status]);
         for failure in [as_event, as_response] {
-            let (client, log) = server(vec![(StatusCode::OK, vec![list.clone()]), failure]);
+            let (client, log) =
+                scripted_server(vec![(StatusCode::OK, vec![list.clone()]), failure]);
             let events = watch(Api::<ConfigMap>::all(client), Config::default().any_semantic());
             let minute = std::time::Duration::from_secs(60);
             tokio::time::timeout(minute, events.count()).await.unwrap_err();
             let third = log.lock().unwrap()[2].1.clone();
-            assert_eq!(!third.contains("watch=true"), lists, "{code} {cause}: {third}");
+            assert_eq!(!third.contains("watch=true"), lists_again, "{code} {cause}: {third}");
             assert!(!third.contains("resourceVersion=0"), "may be stale: {third}");
         }
     }
@@ -184,7 +188,7 @@ async fn a_watch_lists_again_only_if_its_revision_is_useless() {
 
 #[tokio::test]
 async fn a_flood_of_events_is_cut_and_hides_no_other_reason() {
-    let (client, log) = server(vec![(StatusCode::OK, vec![json!({})]); 101]);
+    let (client, log) = scripted_server(vec![(StatusCode::OK, vec![json!({})]); 101]);
     let options = RecorderOptions { is_rate_limited: true, ..RecorderOptions::default() };
     let (recorder, write) = Recorder::new(client, options);
     for (number, reason) in std::iter::repeat_n("Created", 100).chain(["Failed"]).enumerate() {

@@ -15,55 +15,59 @@ use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
 /// Time for the client to read the rest and close its side after the server has closed.
-const LINGER: Duration = Duration::from_secs(3600);
+const CLIENT_CLOSE_TIMEOUT: Duration = Duration::from_secs(3600);
 /// Time for one side to take the rest after a write to the other has failed.
-const ABANDONED: Duration = Duration::from_secs(120);
+const WRITE_FAILURE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Copies bytes between `client` and `server` until both have closed. An error
 /// counts as a close, and a side that accepts no more data may still be read.
-/// `held` is the size of the buffer for each direction, in bytes.
-pub async fn tunnel<C, S>(client: C, server: S, held: usize)
+/// `buffer_size` is the size of the buffer for each direction, in bytes.
+pub async fn tunnel<C, S>(client: C, server: S, buffer_size: usize)
 where
     C: AsyncRead + AsyncWrite,
     S: AsyncRead + AsyncWrite,
 {
     let (mut from_client, mut to_client) = tokio::io::split(client);
     let (mut from_server, mut to_server) = tokio::io::split(server);
-    let refused = Notify::new();
-    let there = async {
-        if pass(&mut from_client, &mut to_server, held).await.is_err() {
-            refused.notify_one();
+    let server_write_failed = Notify::new();
+    let client_to_server = async {
+        if forward_until_closed(&mut from_client, &mut to_server, buffer_size).await.is_err() {
+            server_write_failed.notify_one();
             // Closing a connection with unread data resets it, and the client
             // would lose data that is still in flight.
-            discard(&mut from_client).await;
+            discard_until_closed(&mut from_client).await;
         }
     };
-    let mut there = pin!(maybe_done(there));
-    let back = tokio::select! {
-        back = pass(&mut from_server, &mut to_client, held) => back,
-        // The client may or may not read the rest.
-        never = there.as_mut().then(|()| pending()) => never,
+    let mut client_to_server = pin!(maybe_done(client_to_server));
+    let server_to_client_result = tokio::select! {
+        result = forward_until_closed(&mut from_server, &mut to_client, buffer_size) => result,
+        // Copy from the client at the same time. This branch never completes, because a client
+        // that has finished sending may still want to read the server's remaining data.
+        never = client_to_server.as_mut().then(|()| pending()) => never,
     };
+    let time_limit =
+        if server_to_client_result.is_ok() { CLIENT_CLOSE_TIMEOUT } else { WRITE_FAILURE_TIMEOUT };
     tokio::select! {
-        _ = timeout(if back.is_ok() { LINGER } else { ABANDONED }, there) => {}
-        () = refused.notified().then(|()| sleep(ABANDONED)) => {}
-        // A server that cannot send may not read either.
-        () = discard(&mut from_server).then(|()| pending()) => {}
+        _ = timeout(time_limit, client_to_server) => {}
+        () = server_write_failed.notified().then(|()| sleep(WRITE_FAILURE_TIMEOUT)) => {}
+        // Keep reading from the server, because a server that is blocked in a write might not
+        // read the client's remaining data.
+        () = discard_until_closed(&mut from_server).then(|()| pending()) => {}
     }
 }
 
-async fn discard(reader: &mut (impl AsyncRead + Unpin)) {
+async fn discard_until_closed(reader: &mut (impl AsyncRead + Unpin)) {
     while let Ok(1..) = reader.read(&mut [0; 1024]).await {}
 }
 
 /// Forwards each chunk at once, and the end of the stream. Returns errors of
 /// `writer` only.
-async fn pass(
+async fn forward_until_closed(
     reader: &mut (impl AsyncRead + Unpin),
     writer: &mut (impl AsyncWrite + Unpin),
-    held: usize,
+    buffer_size: usize,
 ) -> io::Result<()> {
-    let mut buffer = vec![0; held];
+    let mut buffer = vec![0; buffer_size];
     while let Ok(count @ 1..) = reader.read(&mut buffer).await {
         writer.write_all(&buffer[..count]).await?;
         writer.flush().await?;
@@ -81,27 +85,27 @@ mod tests {
     use super::*;
 
     /// A server that sends `left` bytes, then fails, and refuses all writes.
-    struct BreaksOff {
-        left: usize,
+    struct FailingServer {
+        bytes_left: usize,
     }
 
-    impl AsyncRead for BreaksOff {
+    impl AsyncRead for FailingServer {
         fn poll_read(
             mut self: Pin<&mut Self>,
             _: &mut Context<'_>,
             buffer: &mut ReadBuf<'_>,
         ) -> Poll<io::Result<()>> {
-            if self.left == 0 {
+            if self.bytes_left == 0 {
                 return Poll::Ready(Err(io::ErrorKind::UnexpectedEof.into()));
             }
-            let count = self.left.min(buffer.remaining()).min(1000);
+            let count = self.bytes_left.min(buffer.remaining()).min(1000);
             buffer.put_slice(&vec![b'x'; count]);
-            self.left -= count;
+            self.bytes_left -= count;
             Poll::Ready(Ok(()))
         }
     }
 
-    impl AsyncWrite for BreaksOff {
+    impl AsyncWrite for FailingServer {
         fn poll_write(
             self: Pin<&mut Self>,
             _: &mut Context<'_>,
@@ -119,21 +123,22 @@ mod tests {
         }
     }
 
-    async fn all(mut stream: DuplexStream) -> usize {
-        let mut heard = Vec::new();
-        stream.read_to_end(&mut heard).await.unwrap();
-        heard.len()
+    async fn count_bytes_until_closed(mut stream: DuplexStream) -> usize {
+        let mut received = Vec::new();
+        stream.read_to_end(&mut received).await.unwrap();
+        received.len()
     }
 
     #[tokio::test(start_paused = true)]
     async fn data_before_a_failure_is_delivered() {
-        for says in [0, 10] {
+        for sent_bytes in [0, 10] {
             // The client reads slowly, and the server refuses its data.
             let (near, mut client) = duplex(64);
-            let moving = tokio::spawn(tunnel(near, BreaksOff { left: 100_000 }, 1000));
-            client.write_all(&vec![b'y'; says]).await.unwrap();
-            assert_eq!(all(client).await, 100_000, "after {says}");
-            moving.await.unwrap();
+            let tunnel_task =
+                tokio::spawn(tunnel(near, FailingServer { bytes_left: 100_000 }, 1000));
+            client.write_all(&vec![b'y'; sent_bytes]).await.unwrap();
+            assert_eq!(count_bytes_until_closed(client).await, 100_000, "after {sent_bytes}");
+            tunnel_task.await.unwrap();
         }
     }
 
@@ -141,17 +146,17 @@ mod tests {
     async fn a_half_closed_connection_still_receives() {
         let (near, mut client) = duplex(64);
         let (far, mut server) = duplex(64);
-        let moving = tokio::spawn(tunnel(near, far, 1000));
+        let tunnel_task = tokio::spawn(tunnel(near, far, 1000));
         client.write_all(b"question").await.unwrap();
         client.shutdown().await.unwrap();
         let mut question = String::new();
         server.read_to_string(&mut question).await.unwrap();
         assert_eq!(question, "question");
-        tokio::time::sleep(2 * LINGER).await;
+        tokio::time::sleep(2 * CLIENT_CLOSE_TIMEOUT).await;
         server.write_all(b"answer").await.unwrap();
         drop(server);
-        assert_eq!(all(client).await, 6);
-        moving.await.unwrap();
+        assert_eq!(count_bytes_until_closed(client).await, 6);
+        tunnel_task.await.unwrap();
     }
 
     #[tokio::test(start_paused = true)]
@@ -162,7 +167,7 @@ mod tests {
         drop(client);
         tokio::spawn(tunnel(near, far, 1000));
         server.write_all(&[0; 9000]).await.unwrap();
-        assert_eq!(all(server).await, 9000);
+        assert_eq!(count_bytes_until_closed(server).await, 9000);
     }
 
     #[tokio::test(start_paused = true)]
@@ -170,16 +175,16 @@ mod tests {
         let (near, mut client) = duplex(64);
         client.write_all(b"more").await.unwrap();
         let (far, _) = duplex(64);
-        timeout(2 * ABANDONED, tunnel(near, far, 1000)).await.unwrap();
+        timeout(2 * WRITE_FAILURE_TIMEOUT, tunnel(near, far, 1000)).await.unwrap();
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_client_that_never_closes_times_out() {
         let (near, client) = duplex(64);
         let (far, server) = duplex(64);
-        let moving = tokio::spawn(tunnel(near, far, 1000));
+        let tunnel_task = tokio::spawn(tunnel(near, far, 1000));
         drop(server);
-        moving.await.unwrap();
+        tunnel_task.await.unwrap();
         drop(client);
     }
 
@@ -187,11 +192,12 @@ mod tests {
     async fn a_server_that_sends_to_a_closed_client_is_disconnected() {
         let (near, client) = duplex(64);
         let (far, server) = duplex(64);
-        let (_hears_nothing, mut says) = tokio::io::split(server);
-        let moving = tokio::spawn(tunnel(near, far, 1000));
+        let (_server_reader, mut server_writer) = tokio::io::split(server);
+        let tunnel_task = tokio::spawn(tunnel(near, far, 1000));
         drop(client);
-        let says = tokio::spawn(async move { while says.write_all(b"more").await.is_ok() {} });
-        moving.await.unwrap();
-        says.await.unwrap();
+        let sending_task =
+            tokio::spawn(async move { while server_writer.write_all(b"more").await.is_ok() {} });
+        tunnel_task.await.unwrap();
+        sending_task.await.unwrap();
     }
 }

@@ -4,9 +4,9 @@ use std::any::Any;
 use std::fmt::Debug;
 use std::task::Poll;
 
-use futures::StreamExt;
 use futures::future::ready;
 use futures::stream::BoxStream;
+use futures::{Stream, StreamExt};
 use k8s_openapi::api::core::v1::Pod;
 use kube::runtime::WatchStreamExt;
 use kube::runtime::utils::Backoff;
@@ -15,14 +15,14 @@ use serde::de::DeserializeOwned;
 use tracing::error;
 
 use crate::Api;
-use crate::object::Object;
+use crate::object::UntypedObject;
 use crate::pod::WatchedPod;
-use crate::target::Target;
+use crate::target::ResourceTarget;
 
 /// Time between attempts to watch a kind that is not served.
-const MISSING_PAUSE: std::time::Duration = std::time::Duration::from_secs(10);
+const NOT_SERVED_PAUSE: std::time::Duration = std::time::Duration::from_secs(10);
 
-type Events<K> = BoxStream<'static, Result<Event<K>>>;
+type EventStream<K> = BoxStream<'static, Result<Event<K>>>;
 
 /// Lists the objects and watches them forever. A watch that fails yields its
 /// error and restarts after a delay.
@@ -45,15 +45,22 @@ pub fn watch_with<K>(
 where
     K: DeserializeOwned + Send + 'static,
 {
-    // Callers such as the controllers' caches are generic, so the choice is made here.
-    if (&api as &dyn Any).is::<Api<Pod>>() {
-        let events: Box<dyn Any> = Box::new(pods(&api.target, config, Box::new(backoff)));
-        return *events.downcast().expect("the kind is Pod");
+    // Pods have a faster parser. Callers such as the controllers' caches are generic and cannot
+    // choose that parser, so this function checks at run time whether `K` is `Pod`.
+    let is_pod_api = (&api as &dyn Any).is::<Api<Pod>>();
+    if is_pod_api {
+        let pod_events = watch_pods(&api.target, config, Box::new(backoff));
+        // The compiler does not know that `K` is `Pod` here, so convert the stream through `Any`.
+        let any_events: Box<dyn Any> = Box::new(pod_events);
+        return *any_events.downcast().expect("the kind is Pod");
     }
-    all_typed(events(&api.target, config, Box::new(backoff)), read)
+
+    let untyped_events = watch_json_objects(&api.target, config, Box::new(backoff));
+    convert_events(untyped_events, decode_object)
 }
 
-/// [`watch_with`] for a custom kind: while its definition is missing, it has no objects.
+/// Works like [`watch_with`], for a custom resource whose CRD may not be installed. While the CRD
+/// is missing, the watch reports an empty list instead of an error.
 pub fn watch_optional<K>(
     api: Api<K>,
     config: Config,
@@ -62,15 +69,21 @@ pub fn watch_optional<K>(
 where
     K: DeserializeOwned + Send + 'static,
 {
-    let events = watch_with(api, config, backoff).flat_map(|event| match event {
-        event if is_not_served(&event) => no_objects(),
-        event => futures::stream::iter([event]).boxed(),
+    let events = watch_with(api, config, backoff).flat_map(|event| {
+        if is_not_served(&event) {
+            empty_list_then_pause()
+        } else {
+            futures::stream::iter([event]).boxed()
+        }
     });
     events.boxed()
 }
 
-/// [`watch_optional`] for the first of a kind's `versions` that is served. A change of the
-/// version is one more list, so the objects never seem to be gone.
+/// Works like [`watch_optional`], but watches the first of a kind's `versions` that the API server
+/// serves.
+///
+/// When the watch switches to another version, the caller only sees a new list. The objects never
+/// appear to be deleted in between.
 pub fn watch_any_version<K>(
     versions: Vec<Api<K>>,
     config: Config,
@@ -79,24 +92,42 @@ pub fn watch_any_version<K>(
 where
     K: DeserializeOwned + Send + 'static,
 {
-    let round = move || {
-        let config = config.clone();
-        let backoff = backoff.clone();
-        let served = futures::stream::iter(versions.clone()).flat_map(move |api| {
-            let events = watch_with(api, config.clone(), backoff.clone());
-            events.take_while(|event| ready(!is_not_served(event)))
-        });
-        // The kind is missing only if a whole round has listed nothing.
-        let mut has_listed = false;
-        served.map(Some).chain(futures::stream::iter([None])).flat_map(move |event| {
-            has_listed |= matches!(event, Some(Ok(Event::InitDone)));
-            match event {
-                None if !has_listed => no_objects(),
-                event => futures::stream::iter(event).boxed(),
-            }
-        })
-    };
-    futures::stream::repeat_with(round).flatten().boxed()
+    // One round tries each version once. When a round ends, the next round begins.
+    let start_round =
+        move || watch_each_version_once(versions.clone(), config.clone(), backoff.clone());
+    futures::stream::repeat_with(start_round).flatten().boxed()
+}
+
+/// Runs one round of [`watch_any_version`]. The stream ends when the last version is not served.
+fn watch_each_version_once<K>(
+    versions: Vec<Api<K>>,
+    config: Config,
+    backoff: impl Backoff + Clone + 'static,
+) -> impl Stream<Item = Result<Event<K>>>
+where
+    K: DeserializeOwned + Send + 'static,
+{
+    // Watch each version for as long as the server serves it, then go on to the next version.
+    let served_events = futures::stream::iter(versions).flat_map(move |api| {
+        let events = watch_with(api, config.clone(), backoff.clone());
+        events.take_while(|event| ready(!is_not_served(event)))
+    });
+
+    // Wrap each event in `Some`, so that a final `None` can signal the end of the round.
+    let round = served_events.map(Some).chain(futures::stream::iter([None]));
+
+    // The kind counts as missing only if no version could be listed during the whole round.
+    let mut has_listed = false;
+    round.flat_map(move |event| {
+        if matches!(event, Some(Ok(Event::InitDone))) {
+            has_listed = true;
+        }
+        match event {
+            Some(event) => futures::stream::iter([event]).boxed(),
+            None if has_listed => futures::stream::empty().boxed(),
+            None => empty_list_then_pause(),
+        }
+    })
 }
 
 fn is_not_served<K>(event: &Result<Event<K>>) -> bool {
@@ -112,15 +143,21 @@ fn is_not_served<K>(event: &Result<Event<K>>) -> bool {
 }
 
 /// An empty list. Every new list resets the backoff, so a pause follows it.
-fn no_objects<K: Send + 'static>() -> Events<K> {
-    let pause = futures::stream::once(tokio::time::sleep(MISSING_PAUSE));
-    let empty = futures::stream::iter([Ok(Event::Init), Ok(Event::InitDone)]);
-    empty.chain(pause.filter_map(|()| ready(None))).boxed()
+fn empty_list_then_pause<K: Send + 'static>() -> EventStream<K> {
+    let sleep = futures::stream::once(tokio::time::sleep(NOT_SERVED_PAUSE));
+    // The pause is a stream that yields nothing, and ends when the sleep is over.
+    let pause = sleep.filter_map(|()| ready(None));
+    let empty_list = futures::stream::iter([Ok(Event::Init), Ok(Event::InitDone)]);
+    empty_list.chain(pause).boxed()
 }
 
 /// Runs a watch over untyped objects. Not generic, so it is compiled once.
-fn events(target: &Target, config: Config, backoff: Box<dyn Backoff>) -> Events<Object> {
-    watch_untyped(target.of_kube(), config, backoff)
+fn watch_json_objects(
+    target: &ResourceTarget,
+    config: Config,
+    backoff: Box<dyn Backoff>,
+) -> EventStream<UntypedObject> {
+    watch_untyped(target.to_kube_api(), config, backoff)
 }
 
 /// [`watch_with`] for an API of `kube`, such as one of a kind that is known only at run time.
@@ -135,24 +172,30 @@ pub fn watch_untyped<K>(
 where
     K: kube::Resource + Clone + Debug + DeserializeOwned + Send + 'static,
 {
-    let first = watcher(api.clone(), config.clone()).boxed();
-    // A later list from a master that lags would take the copy back in time.
+    let first_watcher = watcher(api.clone(), config.clone()).boxed();
+
+    // Later lists must return the newest data. Otherwise a master that lags behind could return
+    // older objects than the caller already has.
     let config = config.list_semantic(ListSemantic::MostRecent);
-    let begin = move || watcher(api.clone(), config.clone()).boxed();
-    let events = futures::stream::unfold((first, begin), |(mut events, begin)| async {
-        let event = events.next().await?;
-        if event.as_ref().is_err_and(needs_list) {
-            events = begin();
-        }
-        Some((event, (events, begin)))
-    });
+    let new_watcher = move || watcher(api.clone(), config.clone()).boxed();
+
+    // Pass on every event. If the watch cannot continue, replace the watcher, because a new
+    // watcher begins with a list.
+    let events =
+        futures::stream::unfold((first_watcher, new_watcher), |(mut current, new_watcher)| async {
+            let event = current.next().await?;
+            if event.as_ref().is_err_and(needs_new_list) {
+                current = new_watcher();
+            }
+            Some((event, (current, new_watcher)))
+        });
     events.backoff(backoff).boxed()
 }
 
 /// Whether the revision of a failed watch is of no further use: the kind is gone, the
 /// revision is too old, the next event cannot be converted, or the store was restored to
 /// an earlier revision.
-fn needs_list(error: &Error) -> bool {
+fn needs_new_list(error: &Error) -> bool {
     let (Error::WatchError(status)
     | Error::WatchStartFailed(kube::Error::Api(status))
     | Error::WatchFailed(kube::Error::Api(status))) = error
@@ -164,46 +207,65 @@ fn needs_list(error: &Error) -> bool {
         || causes.any(|cause| cause.reason == "ResourceVersionTooLarge")
 }
 
-fn pods(target: &Target, config: Config, backoff: Box<dyn Backoff>) -> Events<Pod> {
-    let read = |pod| match pod {
+/// Watches pods. Each pod is parsed directly into its Rust type, without an untyped JSON tree.
+fn watch_pods(
+    target: &ResourceTarget,
+    config: Config,
+    backoff: Box<dyn Backoff>,
+) -> EventStream<Pod> {
+    let pod_if_valid = |watched_pod| match watched_pod {
         WatchedPod::Valid(pod) => Some(*pod),
         WatchedPod::Invalid(object) => {
             error!(name = ?object.name(), "an object is not a pod");
             None
         }
     };
-    all_typed(watch_untyped(target.of_kube(), config, backoff), read)
+    let events = watch_untyped(target.to_kube_api(), config, backoff);
+    convert_events(events, pod_if_valid)
 }
 
-/// Converts the events of a watch. `filter_map` would compile a future for each kind.
-fn all_typed<T: 'static, K: 'static>(mut events: Events<T>, read: fn(T) -> Option<K>) -> Events<K> {
+/// Converts the object in each event with `convert`, and skips the event if `convert` returns
+/// `None`.
+///
+/// The stream is polled by hand, because `filter_map` would compile another future for each kind.
+fn convert_events<T: 'static, K: 'static>(
+    mut events: EventStream<T>,
+    convert: fn(T) -> Option<K>,
+) -> EventStream<K> {
     Box::pin(futures::stream::poll_fn(move |context| {
+        // `?` passes an error on to the caller, and `ready!` returns if no event has arrived yet.
         while let Some(event) = std::task::ready!(events.poll_next_unpin(context)?) {
-            if let Some(event) = typed(event, read) {
-                return Poll::Ready(Some(Ok(event)));
+            if let Some(converted) = convert_event(event, convert) {
+                return Poll::Ready(Some(Ok(converted)));
             }
         }
         Poll::Ready(None)
     }))
 }
 
-/// Converts the object of an event to its type; `None` if it does not
-/// deserialize.
-fn typed<T, K>(event: Event<T>, read: impl Fn(T) -> Option<K>) -> Option<Event<K>> {
+/// Converts the object in one event. Returns `None` if `convert` rejects the object.
+fn convert_event<T, K>(event: Event<T>, convert: impl Fn(T) -> Option<K>) -> Option<Event<K>> {
     Some(match event {
-        Event::Apply(object) => Event::Apply(read(object)?),
-        Event::Delete(object) => Event::Delete(read(object)?),
-        Event::InitApply(object) => Event::InitApply(read(object)?),
+        Event::Apply(object) => Event::Apply(convert(object)?),
+        Event::Delete(object) => Event::Delete(convert(object)?),
+        Event::InitApply(object) => Event::InitApply(convert(object)?),
         Event::Init => Event::Init,
         Event::InitDone => Event::InitDone,
     })
 }
 
-fn read<K: DeserializeOwned>(object: Object) -> Option<K> {
-    skiff_codec::decode(object.value()).map_err(|error| log_invalid(&object, &error)).ok()
+/// Deserializes an untyped object into `K`. If that fails, logs the error and returns `None`.
+fn decode_object<K: DeserializeOwned>(object: UntypedObject) -> Option<K> {
+    match skiff_codec::decode(object.as_json()) {
+        Ok(decoded) => Some(decoded),
+        Err(error) => {
+            log_invalid_object(&object, &error);
+            None
+        }
+    }
 }
 
-fn log_invalid(object: &Object, error: &serde_json::Error) {
+fn log_invalid_object(object: &UntypedObject, error: &serde_json::Error) {
     error!(name = ?object.name(), %error, "an object is not of its type");
 }
 
@@ -221,14 +283,16 @@ mod tests {
         // The definition changes from `old` to `new` between the first list and its watch.
         static IS_REPLACED: AtomicBool = AtomicBool::new(false);
         let service = tower::service_fn(|request: http::Request<kube::client::Body>| {
-            let is_served = match request.uri().path().contains("/old/") {
-                true => !IS_REPLACED.swap(true, Ordering::Relaxed),
-                false => IS_REPLACED.load(Ordering::Relaxed),
+            let is_served = if request.uri().path().contains("/old/") {
+                !IS_REPLACED.swap(true, Ordering::Relaxed)
+            } else {
+                IS_REPLACED.load(Ordering::Relaxed)
             };
             let metadata = json!({"name": "a", "resourceVersion": "1"});
-            let (code, body) = match is_served {
-                true => (200, json!({"metadata": metadata, "items": [{"metadata": metadata}]})),
-                false => (404, json!({"status": "Failure", "code": 404})),
+            let (code, body) = if is_served {
+                (200, json!({"metadata": metadata, "items": [{"metadata": metadata}]}))
+            } else {
+                (404, json!({"status": "Failure", "code": 404}))
             };
             ready(http::Response::builder().status(code).body(body.to_string()))
         });

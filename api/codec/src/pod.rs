@@ -34,9 +34,9 @@ struct Parts {
 }
 
 fn metadata<'de, D: Deserializer<'de>>(deserializer: D) -> Result<ObjectMeta, D::Error> {
-    struct Metadata;
+    struct MetadataVisitor;
 
-    impl<'de> Visitor<'de> for Metadata {
+    impl<'de> Visitor<'de> for MetadataVisitor {
         type Value = ObjectMeta;
 
         fn expecting(&self, text: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -44,17 +44,17 @@ fn metadata<'de, D: Deserializer<'de>>(deserializer: D) -> Result<ObjectMeta, D:
         }
 
         fn visit_map<A: MapAccess<'de>>(self, fields: A) -> Result<ObjectMeta, A::Error> {
-            ObjectMeta::deserialize(MapAccessDeserializer::new(Unmanaged(fields)))
+            ObjectMeta::deserialize(MapAccessDeserializer::new(WithoutManagedFields(fields)))
         }
     }
 
-    deserializer.deserialize_map(Metadata)
+    deserializer.deserialize_map(MetadataVisitor)
 }
 
 /// The fields of a map other than `managedFields`.
-struct Unmanaged<A>(A);
+struct WithoutManagedFields<A>(A);
 
-impl<'de, A: MapAccess<'de>> MapAccess<'de> for Unmanaged<A> {
+impl<'de, A: MapAccess<'de>> MapAccess<'de> for WithoutManagedFields<A> {
     type Error = A::Error;
 
     fn next_key_seed<K: DeserializeSeed<'de>>(

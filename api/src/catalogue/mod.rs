@@ -32,7 +32,7 @@ pub use typed::{Typed, ValidateUpdate};
 pub(crate) use typed::{Validate, schema_of};
 
 /// Group, version, and plural name or kind.
-type Name = (&'static str, &'static str, &'static str);
+type EntryKey = (&'static str, &'static str, &'static str);
 
 /// The served kinds and the indexes that find them.
 ///
@@ -41,16 +41,16 @@ type Name = (&'static str, &'static str, &'static str);
 /// kinds are leaked, once for each distinct definition.
 pub struct Catalogue {
     entries: Vec<&'static Resource>,
-    by_plural: HashMap<Name, &'static Resource>,
-    by_kind: HashMap<Name, &'static Resource>,
+    by_plural: HashMap<EntryKey, &'static Resource>,
+    by_kind: HashMap<EntryKey, &'static Resource>,
     groups: Vec<(&'static str, Vec<&'static str>)>,
-    members: OnceLock<Members>,
+    members: OnceLock<GroupVersionIndex>,
 }
 
 /// Entries by group and version, for documents about them.
 #[derive(Default)]
-struct Members {
-    places: HashMap<(&'static str, &'static str), usize>,
+struct GroupVersionIndex {
+    list_positions: HashMap<(&'static str, &'static str), usize>,
     lists: Vec<Vec<&'static Resource>>,
 }
 
@@ -58,26 +58,27 @@ impl Catalogue {
     /// The catalogue of these entries, in discovery's order of preference.
     pub fn new(entries: impl IntoIterator<Item = &'static Resource>) -> Self {
         let entries: Vec<&'static Resource> = entries.into_iter().collect();
-        let index = |name: fn(&Resource) -> &'static str| {
-            let named = entries.iter().map(|r| ((r.group, r.version, name(r)), *r));
-            // The first entry wins, as in a search.
+        let index_by = |name: fn(&Resource) -> &'static str| {
+            let named =
+                entries.iter().map(|entry| ((entry.group, entry.version, name(entry)), *entry));
+            // Insert in reverse order, so that the first of two entries with the same key wins.
             named.rev().collect()
         };
-        let mut places = HashMap::new();
+        let mut group_positions = HashMap::new();
         let mut groups: Vec<(&'static str, Vec<&'static str>)> = Vec::new();
         for resource in &entries {
-            let at = *places.entry(resource.group).or_insert(groups.len());
-            if at == groups.len() {
+            let position = *group_positions.entry(resource.group).or_insert(groups.len());
+            if position == groups.len() {
                 groups.push((resource.group, Vec::new()));
             }
-            let versions = &mut groups[at].1;
+            let versions = &mut groups[position].1;
             if !versions.contains(&resource.version) {
                 versions.push(resource.version);
             }
         }
         groups.iter_mut().for_each(|(_, versions)| versions.sort_by(|a, b| version::compare(a, b)));
-        let by_plural = index(|r| r.plural);
-        let by_kind = index(|r| r.kind);
+        let by_plural = index_by(|entry| entry.plural);
+        let by_kind = index_by(|entry| entry.kind);
         Self { by_plural, by_kind, entries, groups, members: OnceLock::new() }
     }
 
@@ -110,20 +111,22 @@ impl Catalogue {
     /// The entries of a group version.
     pub fn members(&self, group: &str, version: &str) -> &[&'static Resource] {
         let members = self.members.get_or_init(|| {
-            let mut members = Members::default();
+            let mut members = GroupVersionIndex::default();
             for resource in &self.entries {
                 let next = members.lists.len();
                 let name = (resource.group, resource.version);
-                let at = *members.places.entry(name).or_insert(next);
-                if at == next {
+                let position = *members.list_positions.entry(name).or_insert(next);
+                if position == next {
                     members.lists.push(Vec::new());
                 }
-                members.lists[at].push(*resource);
+                members.lists[position].push(*resource);
             }
             members
         });
-        let at = members.places.get(&(group, version)).copied();
-        at.map_or(&[], |at| &members.lists[at])
+        match members.list_positions.get(&(group, version)) {
+            Some(&position) => &members.lists[position],
+            None => &[],
+        }
     }
 
     /// The served groups with their versions, both in order of preference.
@@ -135,7 +138,7 @@ impl Catalogue {
 static BUILT_IN: LazyLock<Catalogue> = LazyLock::new(|| {
     static ALL: LazyLock<Vec<Resource>> = LazyLock::new(|| {
         let mut all = kinds::ALL.concat();
-        all.extend(versions::entries(&all));
+        all.extend(versions::dropped_version_entries(&all));
         all.extend_from_slice(versions::KEPT);
         all
     });

@@ -10,7 +10,7 @@ use k8s_openapi::api::core::v1::{ConfigMap, Secret, Service};
 use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
 use serde_json::Value;
 
-use super::{Behaviour as _, FieldError, Name, Resource, Subresource, Typed};
+use super::{Behaviour as _, EntryKey, FieldError, Resource, Subresource, Typed};
 use crate::shape::Struct;
 use crate::{kinds, versions};
 
@@ -29,7 +29,7 @@ pub struct Outline {
     pub verbs: &'static [&'static str],
     pub(crate) subresources: &'static [Subresource],
     /// Group, version and kind of its type. A dropped version has that of its replacement.
-    pub(crate) type_name: Name,
+    pub(crate) type_name: EntryKey,
     /// The conversion of a dropped version.
     pub(crate) to_current: Option<fn(&mut Value)>,
     /// The errors that a dropped version excuses.
@@ -39,12 +39,16 @@ pub struct Outline {
 impl Outline {
     /// Finds a resource by group, version and plural name.
     pub fn find(group: &str, version: &str, plural: &str) -> Option<&'static Self> {
-        ALL.iter().find(|it| (it.plural, it.group, it.version) == (plural, group, version))
+        ALL_OUTLINES.iter().find(|outline| {
+            (outline.plural, outline.group, outline.version) == (plural, group, version)
+        })
     }
 
     /// Finds a kind by group, version and kind.
     pub fn find_kind(group: &str, version: &str, kind: &str) -> Option<&'static Self> {
-        ALL.iter().find(|it| (it.kind, it.group, it.version) == (kind, group, version))
+        ALL_OUTLINES.iter().find(|outline| {
+            (outline.kind, outline.group, outline.version) == (kind, group, version)
+        })
     }
 
     /// The names of its subresources.
@@ -84,7 +88,7 @@ impl Outline {
         errors
     }
 
-    const fn of(entry: &Resource) -> Self {
+    const fn from_resource(entry: &Resource) -> Self {
         Self {
             group: entry.group,
             version: entry.version,
@@ -106,24 +110,26 @@ impl Outline {
     }
 }
 
-static ALL: LazyLock<Vec<Outline>> = LazyLock::new(|| {
-    static CURRENT: [Option<Outline>; 96] = copy(kinds::ALL);
-    static KEPT: [Option<Outline>; versions::KEPT.len()] = copy(&[versions::KEPT]);
+static ALL_OUTLINES: LazyLock<Vec<Outline>> = LazyLock::new(|| {
+    static CURRENT: [Option<Outline>; 96] = build_outlines(kinds::ALL);
+    static WITHOUT_SUCCESSOR: [Option<Outline>; versions::KEPT.len()] =
+        build_outlines(&[versions::KEPT]);
     let mut all = Vec::from_iter(CURRENT.iter().flatten().copied());
-    all.extend(versions::outlines(&all));
-    all.extend(KEPT.iter().flatten());
+    all.extend(versions::dropped_version_outlines(&all));
+    all.extend(WITHOUT_SUCCESSOR.iter().flatten());
     all
 });
 
 /// Fails to compile if there are more than `N` entries.
-const fn copy<const N: usize>(mut groups: &[&[Resource]]) -> [Option<Outline>; N] {
+const fn build_outlines<const N: usize>(mut groups: &[&[Resource]]) -> [Option<Outline>; N] {
     let mut outlines = [None; N];
     let mut count = 0;
     while let [group, later @ ..] = groups {
         let mut entries = *group;
         while let [entry, rest @ ..] = entries {
-            outlines[count] = Some(Outline::of(entry));
-            (entries, count) = (rest, count + 1);
+            outlines[count] = Some(Outline::from_resource(entry));
+            entries = rest;
+            count += 1;
         }
         groups = later;
     }
@@ -139,16 +145,17 @@ mod tests {
 
     #[test]
     fn outlines_agree_with_the_catalogue() {
-        let facts = |it: &Outline| {
-            let names = [it.group, it.version, it.kind, it.plural, it.singular];
-            let lists = [it.short_names, it.categories, it.verbs];
-            (names, lists, it.namespaced, Vec::from_iter(it.subresources()))
+        let facts = |outline: &Outline| {
+            let names =
+                [outline.group, outline.version, outline.kind, outline.plural, outline.singular];
+            let lists = [outline.short_names, outline.categories, outline.verbs];
+            (names, lists, outline.namespaced, Vec::from_iter(outline.subresources()))
         };
-        assert_eq!(ALL.len(), catalogue::all().count());
-        for (outline, entry) in ALL.iter().zip(catalogue::all()) {
-            assert_eq!(facts(outline), facts(&Outline::of(entry)));
+        assert_eq!(ALL_OUTLINES.len(), catalogue::all().count());
+        for (outline, entry) in ALL_OUTLINES.iter().zip(catalogue::all()) {
+            assert_eq!(facts(outline), facts(&Outline::from_resource(entry)));
             let shape = entry.behaviour.shape();
-            assert_eq!(outline.shape().map(|it| it.name), shape.map(|it| it.name));
+            assert_eq!(outline.shape().map(|shape| shape.name), shape.map(|shape| shape.name));
         }
     }
 
@@ -157,14 +164,17 @@ mod tests {
         for entry in catalogue::all().filter(|entry| entry.kind == "Ingress") {
             let outline = Outline::find(entry.group, entry.version, entry.plural).unwrap();
             let spec = json!({"backend": {"serviceName": "a", "servicePort": 80}, "bogus": 1});
-            let mut ours =
+            let mut by_outline =
                 json!({"apiVersion": entry.api_version(), "kind": "Ingress", "spec": spec});
-            let mut theirs = ours.clone();
-            assert_eq!(outline.decode_for_ingress(&mut ours), entry.decode(&mut theirs));
-            assert_eq!(ours, theirs);
-            let mut errors = entry.stored().validate_derived(&theirs);
+            let mut by_catalogue = by_outline.clone();
+            assert_eq!(
+                outline.decode_for_ingress(&mut by_outline),
+                entry.decode(&mut by_catalogue)
+            );
+            assert_eq!(by_outline, by_catalogue);
+            let mut errors = entry.stored().validate_derived(&by_catalogue);
             entry.excuse(&mut errors);
-            assert_eq!(outline.validate_ingress(&ours), errors);
+            assert_eq!(outline.validate_ingress(&by_outline), errors);
         }
     }
 }

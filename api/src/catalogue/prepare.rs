@@ -75,7 +75,7 @@ pub(crate) fn create(object: &mut Value, rules: &Rules) {
         InitialStatus::Phase(phase) => _ = map.insert("status".into(), json!({"phase": phase})),
     }
     let metadata = metadata(map);
-    unique_owners(metadata);
+    remove_duplicate_owners(metadata);
     if rules.generation {
         metadata.insert("generation".into(), json!(1));
     }
@@ -89,33 +89,34 @@ pub(crate) fn update(
     rules: &Rules,
     shape: Option<&'static Struct>,
 ) {
-    let (Value::Object(map), Value::Object(old)) = (object, old) else { return };
+    let Value::Object(map) = object else { return };
+    let Value::Object(old) = old else { return };
     match part {
         Part::Main => {
             if rules.status {
-                copy(map, old, "status");
+                copy_or_remove_field(map, old, "status");
             }
             if rules.fixed_spec {
-                copy(map, old, "spec");
+                copy_or_remove_field(map, old, "spec");
             }
         }
-        Part::Status => keep_all_but_status(map, old, rules),
-        Part::Other(name) => keep_all_but(map, old, name),
+        Part::Status => limit_update_to_status(map, old, rules),
+        Part::Other(name) => limit_update_to_subresource(map, old, name),
     }
     let old_metadata = old.get("metadata").and_then(Value::as_object);
-    let fresh = metadata(map);
-    unique_owners(fresh);
+    let new_metadata = metadata(map);
+    remove_duplicate_owners(new_metadata);
     for field in SYSTEM_METADATA {
         match old_metadata.and_then(|old| old.get(*field)) {
             // Only a deletion sets these. Validation tells a client that tries.
             None if part == Part::Main && field.starts_with("deletion") => None,
-            Some(value) => fresh.insert((*field).into(), value.clone()),
-            None => fresh.remove(*field),
+            Some(value) => new_metadata.insert((*field).into(), value.clone()),
+            None => new_metadata.remove(*field),
         };
     }
     // A binding says where a pod runs; what it runs stays as it was.
-    let counts = !matches!(part, Part::Status | Part::Other("binding"));
-    if rules.generation && counts && desired_differs(map, old, shape) {
+    let may_change_generation = !matches!(part, Part::Status | Part::Other("binding"));
+    if rules.generation && may_change_generation && desired_state_differs(map, old, shape) {
         let generation = old_metadata.and_then(|old| old.get("generation")).and_then(Value::as_i64);
         metadata(map).insert("generation".into(), json!(generation.unwrap_or(0) + 1));
     }
@@ -124,7 +125,7 @@ pub(crate) fn update(
 /// See [`super::Behaviour::restrict`].
 pub(crate) fn restrict(config: &mut Value, part: Part, rules: &Rules) {
     let Value::Object(map) = config else { return };
-    let about = |key: &str| matches!(key, "metadata" | "apiVersion" | "kind");
+    let identifies_object = |key: &str| matches!(key, "metadata" | "apiVersion" | "kind");
     match part {
         Part::Main => {
             if rules.status {
@@ -132,14 +133,14 @@ pub(crate) fn restrict(config: &mut Value, part: Part, rules: &Rules) {
             }
         }
         Part::Status => {
-            map.retain(|key, _| about(key) || key == "status");
-            for field in kept_by_status(rules) {
+            map.retain(|key, _| identifies_object(key) || key == "status");
+            for field in metadata_read_only_for_status(rules) {
                 metadata(map).remove(*field);
             }
         }
         Part::Other(name) => {
-            let Some([outer, inner]) = editable_field(name) else { return };
-            map.retain(|key, _| about(key) || key == outer);
+            let Some([outer, inner]) = field_written_by_subresource(name) else { return };
+            map.retain(|key, _| identifies_object(key) || key == outer);
             if let Some(Value::Object(outer)) = map.get_mut(outer) {
                 outer.retain(|key, _| key == inner);
             }
@@ -151,11 +152,11 @@ pub(crate) fn restrict(config: &mut Value, part: Part, rules: &Rules) {
 }
 
 /// Metadata fields that the `status` subresource cannot write.
-fn kept_by_status(rules: &Rules) -> &'static [&'static str] {
+fn metadata_read_only_for_status(rules: &Rules) -> &'static [&'static str] {
     if rules.status_keeps_labels { &["ownerReferences", "labels"] } else { &["ownerReferences"] }
 }
 
-fn keep_all_but_status(map: &mut Map<String, Value>, old: &Map<String, Value>, rules: &Rules) {
+fn limit_update_to_status(map: &mut Map<String, Value>, old: &Map<String, Value>, rules: &Rules) {
     map.retain(|key, _| matches!(key.as_str(), "metadata" | "status" | "apiVersion" | "kind"));
     for (key, value) in old {
         if !matches!(key.as_str(), "metadata" | "status") {
@@ -163,17 +164,17 @@ fn keep_all_but_status(map: &mut Map<String, Value>, old: &Map<String, Value>, r
         }
     }
     let old_metadata = old.get("metadata").and_then(Value::as_object);
-    let fresh = metadata(map);
-    for field in kept_by_status(rules) {
+    let new_metadata = metadata(map);
+    for field in metadata_read_only_for_status(rules) {
         match old_metadata.and_then(|old| old.get(*field)) {
-            Some(value) => fresh.insert((*field).into(), value.clone()),
-            None => fresh.remove(*field),
+            Some(value) => new_metadata.insert((*field).into(), value.clone()),
+            None => new_metadata.remove(*field),
         };
     }
 }
 
 /// Path of the only field that a subresource writes.
-fn editable_field(part: &str) -> Option<[&'static str; 2]> {
+fn field_written_by_subresource(part: &str) -> Option<[&'static str; 2]> {
     match part {
         "ephemeralcontainers" => Some(["spec", "ephemeralContainers"]),
         "finalize" => Some(["spec", "finalizers"]),
@@ -184,18 +185,18 @@ fn editable_field(part: &str) -> Option<[&'static str; 2]> {
 
 /// Subresources that write one field of an object. Names without a rule of
 /// their own (`scale`, `binding`) write what they were given to write.
-fn keep_all_but(map: &mut Map<String, Value>, old: &Map<String, Value>, part: &str) {
+fn limit_update_to_subresource(map: &mut Map<String, Value>, old: &Map<String, Value>, part: &str) {
     if part == "resize" {
-        return resize(map, old);
+        return limit_update_to_resize(map, old);
     }
-    let Some([parent, field]) = editable_field(part) else { return };
+    let Some([parent, field]) = field_written_by_subresource(part) else { return };
     let wanted = map.get(parent).and_then(|outer| outer.get(field)).cloned();
-    let given = map.remove("metadata").unwrap_or_default();
+    let sent_metadata = map.remove("metadata").unwrap_or_default();
     map.clone_from(old);
     if matches!(part, "approval" | "finalize") {
         // As upstream, what people note on the object comes along.
-        map.insert("metadata".into(), given);
-    } else if let Some(version) = given.get("resourceVersion") {
+        map.insert("metadata".into(), sent_metadata);
+    } else if let Some(version) = sent_metadata.get("resourceVersion") {
         metadata(map).insert("resourceVersion".into(), version.clone());
     }
     if let Value::Object(outer) = map.entry(parent).or_insert_with(|| json!({})) {
@@ -208,9 +209,11 @@ fn keep_all_but(map: &mut Map<String, Value>, old: &Map<String, Value>, part: &s
 
 /// Applies `resize`, which writes the resources and resize policies of containers.
 /// If the containers differ, validation refuses the update.
-fn resize(map: &mut Map<String, Value>, old: &Map<String, Value>) {
+fn limit_update_to_resize(map: &mut Map<String, Value>, old: &Map<String, Value>) {
     let mut wanted = std::mem::replace(map, old.clone());
-    if let Some(version) = wanted.get("metadata").and_then(|m| m.get("resourceVersion")) {
+    if let Some(version) =
+        wanted.get("metadata").and_then(|metadata| metadata.get("resourceVersion"))
+    {
         metadata(map).insert("resourceVersion".into(), version.clone());
     }
     let Some(Value::Object(spec)) = map.get_mut("spec") else { return };
@@ -218,36 +221,33 @@ fn resize(map: &mut Map<String, Value>, old: &Map<String, Value>) {
         let wanted = wanted.get_mut("spec").and_then(|spec| spec.get_mut(list)).map(Value::take);
         let names = |list: Option<&Value>| {
             let containers = list.and_then(Value::as_array).into_iter().flatten();
-            containers.map(|one| one.get("name").cloned()).collect::<Vec<_>>()
+            containers.map(|container| container.get("name").cloned()).collect::<Vec<_>>()
         };
         if names(wanted.as_ref()) != names(spec.get(list)) {
             spec.insert(list.into(), wanted.unwrap_or_else(|| json!([])));
             continue;
         }
-        let (Some(Value::Array(containers)), Some(Value::Array(wanted))) =
-            (spec.get_mut(list), wanted)
-        else {
-            continue;
-        };
+        let Some(Value::Array(containers)) = spec.get_mut(list) else { continue };
+        let Some(Value::Array(wanted)) = wanted else { continue };
         for (container, wanted) in containers.iter_mut().zip(&wanted) {
             if let (Value::Object(container), Value::Object(wanted)) = (container, wanted) {
-                copy(container, wanted, "resources");
-                copy(container, wanted, "resizePolicy");
+                copy_or_remove_field(container, wanted, "resources");
+                copy_or_remove_field(container, wanted, "resizePolicy");
             }
         }
     }
 }
 
 /// Whether anything but `metadata` and `status` changed.
-fn desired_differs(
+fn desired_state_differs(
     new: &Map<String, Value>,
     old: &Map<String, Value>,
     shape: Option<&'static Struct>,
 ) -> bool {
-    let desired =
+    let is_desired_state =
         |key: &&String| !matches!(key.as_str(), "metadata" | "status" | "apiVersion" | "kind");
-    let keys = new.keys().chain(old.keys()).filter(desired);
-    let same = |key: &str| match (new.get(key), old.get(key)) {
+    let keys = new.keys().chain(old.keys()).filter(is_desired_state);
+    let is_unchanged = |key: &str| match (new.get(key), old.get(key)) {
         (Some(new), Some(old)) => {
             let shape = shape.and_then(|shape| shape.field(key)).map_or(Shape::Any, Field::shape);
             shape::same(old, new, shape)
@@ -255,11 +255,11 @@ fn desired_differs(
         // A deletion is a change of what is wanted, too.
         (new, old) => new == old,
     };
-    !keys.map(String::as_str).all(same)
+    !keys.map(String::as_str).all(is_unchanged)
 }
 
 /// Removes owner references that repeat an earlier one exactly.
-fn unique_owners(metadata: &mut Map<String, Value>) {
+fn remove_duplicate_owners(metadata: &mut Map<String, Value>) {
     if let Some(Value::Array(owners)) = metadata.get_mut("ownerReferences")
         && owners.len() > 1
     {
@@ -268,7 +268,7 @@ fn unique_owners(metadata: &mut Map<String, Value>) {
     }
 }
 
-fn copy(to: &mut Map<String, Value>, from: &Map<String, Value>, key: &str) {
+fn copy_or_remove_field(to: &mut Map<String, Value>, from: &Map<String, Value>, key: &str) {
     match from.get(key) {
         Some(value) => to.insert(key.into(), value.clone()),
         None => to.remove(key),

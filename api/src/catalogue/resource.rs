@@ -115,7 +115,8 @@ impl Resource {
             // A view of a kind that is not served would be our own bug; the
             // test `views_point_to_entries` keeps it out.
             Some(legacy) => {
-                find(legacy.current.0, legacy.current.1, legacy.current.2).unwrap_or(self)
+                let (group, version, plural) = legacy.current;
+                find(group, version, plural).unwrap_or(self)
             }
             None => self,
         }
@@ -138,7 +139,7 @@ impl Resource {
             if legacy.own_type { self.behaviour.normalize(object)? } else { Vec::new() };
         (legacy.to_current)(object);
         let stored = self.stored();
-        name_type(object, stored);
+        set_api_version_and_kind(object, stored);
         unknown.extend(stored.behaviour.normalize(object)?);
         Ok(unknown)
     }
@@ -147,7 +148,7 @@ impl Resource {
     pub fn encode(&'static self, object: &mut Value) {
         if let Some(legacy) = self.legacy {
             (legacy.from_current)(object);
-            name_type(object, self);
+            set_api_version_and_kind(object, self);
         }
     }
 
@@ -171,7 +172,7 @@ impl Resource {
 
     /// The subresource of that name.
     pub fn subresource(&self, name: &str) -> Option<&'static Subresource> {
-        self.subresources.iter().find(|s| s.name == name)
+        self.subresources.iter().find(|subresource| subresource.name == name)
     }
 
     /// Whether objects of the kind are stored, and so can be watched. Reviews and
@@ -182,7 +183,7 @@ impl Resource {
 }
 
 /// Writes the entry's `apiVersion` and `kind` into an object.
-fn name_type(object: &mut Value, resource: &Resource) {
+fn set_api_version_and_kind(object: &mut Value, resource: &Resource) {
     if let Value::Object(map) = object {
         map.insert("apiVersion".into(), resource.api_version().into());
         map.insert("kind".into(), resource.kind.into());

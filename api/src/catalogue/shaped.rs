@@ -16,7 +16,7 @@ pub(crate) fn normalize(object: &mut Value, shape: &'static Struct) -> Result<Ve
     }
     let unknown = shape::unknown_fields(object, shape);
     if !unknown.is_empty() {
-        retain_known(object, Shape::Struct(shape));
+        remove_unknown_fields(object, Shape::Struct(shape));
     }
     let Value::Object(map) = object else { return Err("it is not an object".into()) };
     // The server writes into metadata, and relies on its types.
@@ -29,21 +29,21 @@ pub(crate) fn normalize(object: &mut Value, shape: &'static Struct) -> Result<Ve
 }
 
 /// Removes the fields that a shape does not have.
-fn retain_known(value: &mut Value, shape: Shape) {
+fn remove_unknown_fields(value: &mut Value, shape: Shape) {
     match (shape, value) {
         (Shape::Struct(shape) | Shape::Open(shape), Value::Object(map)) => {
             map.retain(|name, _| shape.field(name).is_some());
             for (name, value) in map {
                 if let Some(field) = shape.field(name) {
-                    retain_known(value, field.shape());
+                    remove_unknown_fields(value, field.shape());
                 }
             }
         }
         (Shape::List(item), Value::Array(items)) => {
-            items.iter_mut().for_each(|value| retain_known(value, item.shape()));
+            items.iter_mut().for_each(|value| remove_unknown_fields(value, item.shape()));
         }
         (Shape::Map(item), Value::Object(map)) => {
-            map.values_mut().for_each(|value| retain_known(value, item.shape()));
+            map.values_mut().for_each(|value| remove_unknown_fields(value, item.shape()));
         }
         _ => {}
     }

@@ -6,7 +6,7 @@ use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use super::typed::{change, read};
+use super::typed::{apply_typed_hook, decode_for_validation};
 use super::{FieldError, Part, Resource, Validate};
 use crate::field::Errors;
 use crate::kinds::core::{node, persistent_volume_claim, pod, service};
@@ -18,7 +18,7 @@ use crate::validation::ratchet;
 /// Sets the fields of a new object that [`prepare_update`] maintains.
 pub(super) fn prepare_create(kind: (&str, &str), new: &mut Value) {
     if kind == ("apps", "DaemonSet") {
-        apps::daemon_set::count_templates(new, None);
+        apps::daemon_set::update_template_generation(new, None);
     }
 }
 
@@ -27,24 +27,31 @@ pub(super) fn prepare_create(kind: (&str, &str), new: &mut Value) {
 pub(super) fn prepare_update(kind: (&str, &str), new: &mut Value, old: &Value, part: Part) {
     match (kind, part) {
         (("", "Node"), _) => node::prepare_update(new, old),
-        (("", "PersistentVolumeClaim"), Part::Main) => {
-            change(new, Some(persistent_volume_claim::data_source::on_update(old)))
-        }
+        (("", "PersistentVolumeClaim"), Part::Main) => apply_typed_hook(
+            new,
+            Some(persistent_volume_claim::data_source::prepare_function_for_update(old)),
+        ),
         (("", "Pod"), Part::Main) => pod::update::ignore_new_stop_signals(new, old),
-        (("", "Pod"), Part::Status) => pod::status::prepare(new, old),
-        (("", "Service"), Part::Main) => change(new, Some(service::prepare_update)),
+        (("", "Pod"), Part::Status) => pod::status::prepare_status_update(new, old),
+        (("", "Service"), Part::Main) => apply_typed_hook(new, Some(service::prepare_update)),
         // Its annotations are desired state: the controller copies them to ReplicaSets.
-        (("apps", "Deployment"), Part::Main) => count_as_desired("annotations", new, old),
-        (("apps", "DaemonSet"), Part::Main) => apps::daemon_set::count_templates(new, Some(old)),
-        ((_, "EndpointSlice"), _) => count_as_desired("labels", new, old),
-        ((_, "CertificateSigningRequest"), Part::Status) => certificates::keep_decision(new, old),
-        ((_, "ResourceClaim"), Part::Status) => resource::claim_status::drop_released(new, old),
+        (("apps", "Deployment"), Part::Main) => bump_generation_if_changed("annotations", new, old),
+        (("apps", "DaemonSet"), Part::Main) => {
+            apps::daemon_set::update_template_generation(new, Some(old))
+        }
+        ((_, "EndpointSlice"), _) => bump_generation_if_changed("labels", new, old),
+        ((_, "CertificateSigningRequest"), Part::Status) => {
+            certificates::preserve_approval_condition(new, old)
+        }
+        ((_, "ResourceClaim"), Part::Status) => {
+            resource::claim_status::drop_status_of_released_devices(new, old)
+        }
         _ => {}
     }
 }
 
 /// Raises the generation if a field of the metadata changes.
-fn count_as_desired(field: &str, new: &mut Value, old: &Value) {
+fn bump_generation_if_changed(field: &str, new: &mut Value, old: &Value) {
     if new["metadata"][field] != old["metadata"][field] {
         let generation = old["metadata"]["generation"].as_i64().unwrap_or(0);
         new.put(&["metadata", "generation"], generation + 1);
@@ -58,25 +65,29 @@ impl Resource {
     /// Those may be older than a rule. So this skips the portability rules, which only
     /// keep manifests fit for Kubernetes, and applies all that components rely on.
     pub fn validate_derived(&self, object: &Value) -> Vec<FieldError> {
-        fn check<T: Validate + DeserializeOwned>(object: &Value) -> Vec<FieldError> {
-            match read::<T>(object) {
+        fn validate_without_portability<T: Validate + DeserializeOwned>(
+            object: &Value,
+        ) -> Vec<FieldError> {
+            match decode_for_validation::<T>(object) {
                 Ok(typed) => typed.collect_errors(Errors::without_portability()),
                 Err(error) => vec![error],
             }
         }
         match (self.group, self.plural) {
-            ("", "pods") => check::<Pod>(object),
-            ("", "persistentvolumes") => check::<PersistentVolume>(object),
-            ("", "persistentvolumeclaims") => check::<PersistentVolumeClaim>(object),
-            ("apps", "replicasets") => check::<ReplicaSet>(object),
-            ("batch", "jobs") => check::<Job>(object),
+            ("", "pods") => validate_without_portability::<Pod>(object),
+            ("", "persistentvolumes") => validate_without_portability::<PersistentVolume>(object),
+            ("", "persistentvolumeclaims") => {
+                validate_without_portability::<PersistentVolumeClaim>(object)
+            }
+            ("apps", "replicasets") => validate_without_portability::<ReplicaSet>(object),
+            ("batch", "jobs") => validate_without_portability::<Job>(object),
             _ => self.behaviour.validate_create(object),
         }
     }
 
     /// The errors of a new object that it lacked as it was `sent`, before mutating admission.
     pub fn validate_mutations(&self, object: &Value, mut sent: Value) -> Vec<FieldError> {
-        ratchet::new_errors(self.behaviour.validate_create(object), || {
+        ratchet::drop_existing_errors(self.behaviour.validate_create(object), || {
             self.behaviour.prepare_create(&mut sent);
             self.behaviour.validate_create(&sent)
         })
@@ -84,19 +95,19 @@ impl Resource {
 
     /// Sets the time of a PersistentVolume's last change of phase, unless the client has.
     pub fn stamp_update(&self, new: &mut Value, old: &Value, now: jiff::Timestamp) {
-        const TIME: &str = "lastPhaseTransitionTime";
+        const TIME_FIELD: &str = "lastPhaseTransitionTime";
         if (self.group, self.plural) != ("", "persistentvolumes") {
             return;
         }
         let status = new.place(&["status"]);
         let old = &old["status"];
-        if !status[TIME].is_null() && status[TIME] != old[TIME] {
+        if !status[TIME_FIELD].is_null() && status[TIME_FIELD] != old[TIME_FIELD] {
             return;
         }
         if status["phase"] != old["phase"] {
-            status.put(&[TIME], rfc3339(now));
-        } else if let Some(time) = old.get(TIME) {
-            status.put(&[TIME], time.clone());
+            status.put(&[TIME_FIELD], rfc3339(now));
+        } else if let Some(time) = old.get(TIME_FIELD) {
+            status.put(&[TIME_FIELD], time.clone());
         }
     }
 }

@@ -8,16 +8,16 @@ use std::fmt;
 
 use serde::de::{DeserializeSeed, Deserializer, IgnoredAny, MapAccess, SeqAccess, Visitor};
 
-use crate::shape::clip;
+use crate::shape::truncate_path;
 
 /// Number of reported fields, as upstream; a request body can have a million.
-const MAX_REPORTED: usize = 100;
+const MAX_REPORTED_FIELDS: usize = 100;
 
 /// The paths of keys that occur more than once in their object, in upstream's
 /// spelling (`spec.containers[0].name`), each once. Empty for bytes that are
 /// not JSON: decoding them reports that.
 pub fn duplicate_fields(body: &[u8]) -> Vec<String> {
-    walk(body, &HashSet::new()).into_iter().map(|(_, path)| path).collect()
+    find_field_problems(body, &HashSet::new()).into_iter().map(|(_, path)| path).collect()
 }
 
 /// Messages about the `unknown` and duplicate fields of a body, in the order of the
@@ -25,22 +25,27 @@ pub fn duplicate_fields(body: &[u8]) -> Vec<String> {
 /// ignored.
 pub fn field_problems(body: &[u8], unknown: &[String]) -> Vec<String> {
     let paths = unknown.iter().map(String::as_str).collect();
-    let found = walk(body, &paths);
+    let found = find_field_problems(body, &paths);
     let reported: HashSet<&str> = found.iter().map(|(_, path)| path.as_str()).collect();
     // A body in an old shape was rewritten before its type saw it.
     let moved = unknown.iter().filter(|path| !reported.contains(path.as_str()));
-    let moved = moved.map(|path| (Problem::Unknown, path.clone()));
-    found.iter().cloned().chain(moved).map(|(problem, path)| problem.about(&path)).collect()
+    let moved = moved.map(|path| (FieldProblem::Unknown, path.clone()));
+    found
+        .iter()
+        .cloned()
+        .chain(moved)
+        .map(|(problem, path)| problem.message_for_path(&path))
+        .collect()
 }
 
 #[derive(Debug, Clone, Copy)]
-enum Problem {
+enum FieldProblem {
     Unknown,
     Duplicate,
 }
 
-impl Problem {
-    fn about(self, path: &str) -> String {
+impl FieldProblem {
+    fn message_for_path(self, path: &str) -> String {
         match self {
             Self::Unknown => unknown_field(path),
             Self::Duplicate => duplicate_field(path),
@@ -58,32 +63,32 @@ pub fn duplicate_field(path: &str) -> String {
     format!("duplicate field {path:?}")
 }
 
-fn walk(body: &[u8], unknown: &HashSet<&str>) -> Vec<(Problem, String)> {
+fn find_field_problems(body: &[u8], unknown: &HashSet<&str>) -> Vec<(FieldProblem, String)> {
     let mut found = Vec::new();
     let mut path = String::new();
     let body = skiff_json::well_formed(body);
     let mut json = serde_json::Deserializer::from_slice(&body);
-    let walk = Walk { path: &mut path, found: &mut found, unknown };
-    if walk.deserialize(&mut json).is_err() {
+    let visitor = FieldProblemVisitor { path: &mut path, found: &mut found, unknown };
+    if visitor.deserialize(&mut json).is_err() {
         return Vec::new();
     }
     found
 }
 
-struct Walk<'a> {
+struct FieldProblemVisitor<'a> {
     path: &'a mut String,
-    found: &'a mut Vec<(Problem, String)>,
+    found: &'a mut Vec<(FieldProblem, String)>,
     unknown: &'a HashSet<&'a str>,
 }
 
-impl Walk<'_> {
+impl FieldProblemVisitor<'_> {
     /// Visitor for the value at the current path.
-    fn inner(&mut self) -> Walk<'_> {
-        Walk { path: self.path, found: self.found, unknown: self.unknown }
+    fn nested_visitor(&mut self) -> FieldProblemVisitor<'_> {
+        FieldProblemVisitor { path: self.path, found: self.found, unknown: self.unknown }
     }
 }
 
-impl<'de> DeserializeSeed<'de> for Walk<'_> {
+impl<'de> DeserializeSeed<'de> for FieldProblemVisitor<'_> {
     type Value = ();
 
     fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<(), D::Error> {
@@ -91,7 +96,7 @@ impl<'de> DeserializeSeed<'de> for Walk<'_> {
     }
 }
 
-impl<'de> Visitor<'de> for Walk<'_> {
+impl<'de> Visitor<'de> for FieldProblemVisitor<'_> {
     type Value = ();
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -101,35 +106,35 @@ impl<'de> Visitor<'de> for Walk<'_> {
     fn visit_map<A: MapAccess<'de>>(mut self, mut map: A) -> Result<(), A::Error> {
         let mut seen = HashSet::new();
         let mut reported = HashSet::new();
-        let parent = self.path.len();
+        let parent_path_len = self.path.len();
         while let Some(key) = map.next_key::<String>()? {
-            if parent > 0 {
+            if parent_path_len > 0 {
                 self.path.push('.');
             }
             self.path.push_str(&key);
-            let again = !seen.insert(key.clone());
-            if self.unknown.contains(clip(self.path)) {
-                if !again && self.found.len() < MAX_REPORTED {
-                    self.found.push((Problem::Unknown, clip(self.path).to_owned()));
+            let is_duplicate = !seen.insert(key.clone());
+            if self.unknown.contains(truncate_path(self.path)) {
+                if !is_duplicate && self.found.len() < MAX_REPORTED_FIELDS {
+                    self.found.push((FieldProblem::Unknown, truncate_path(self.path).to_owned()));
                 }
                 map.next_value::<IgnoredAny>()?;
             } else {
-                if again && self.found.len() < MAX_REPORTED && reported.insert(key) {
-                    self.found.push((Problem::Duplicate, clip(self.path).to_owned()));
+                if is_duplicate && self.found.len() < MAX_REPORTED_FIELDS && reported.insert(key) {
+                    self.found.push((FieldProblem::Duplicate, truncate_path(self.path).to_owned()));
                 }
-                map.next_value_seed(self.inner())?;
+                map.next_value_seed(self.nested_visitor())?;
             }
-            self.path.truncate(parent);
+            self.path.truncate(parent_path_len);
         }
         Ok(())
     }
 
     fn visit_seq<A: SeqAccess<'de>>(mut self, mut seq: A) -> Result<(), A::Error> {
-        let parent = self.path.len();
+        let parent_path_len = self.path.len();
         for index in 0.. {
             self.path.push_str(&format!("[{index}]"));
-            let next = seq.next_element_seed(self.inner())?;
-            self.path.truncate(parent);
+            let next = seq.next_element_seed(self.nested_visitor())?;
+            self.path.truncate(parent_path_len);
             if next.is_none() {
                 break;
             }

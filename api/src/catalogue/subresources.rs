@@ -10,7 +10,8 @@ pub(crate) const PROXY_VERBS: &[&str] = &["create", "delete", "get", "patch", "u
 pub(crate) const STREAM_VERBS: &[&str] = &["create", "get"];
 
 /// `scale`, the same for every kind that counts replicas.
-pub(crate) const SCALE: Subresource = sub("scale", "Scale", "autoscaling", "v1", STATUS_VERBS);
+pub(crate) const SCALE: Subresource =
+    new_subresource("scale", "Scale", "autoscaling", "v1", STATUS_VERBS);
 
 /// Fields behind `scale` in most kinds.
 pub(crate) const SCALE_PATHS: ScalePaths = ScalePaths {
@@ -20,7 +21,7 @@ pub(crate) const SCALE_PATHS: ScalePaths = ScalePaths {
 };
 
 /// A subresource.
-pub(crate) const fn sub(
+pub(crate) const fn new_subresource(
     name: &'static str,
     kind: &'static str,
     group: &'static str,
@@ -36,5 +37,5 @@ pub(crate) const fn status(
     group: &'static str,
     version: &'static str,
 ) -> Subresource {
-    sub("status", kind, group, version, STATUS_VERBS)
+    new_subresource("status", kind, group, version, STATUS_VERBS)
 }

@@ -9,42 +9,46 @@ use super::*;
 #[test]
 fn names_are_unique() {
     let mut seen = HashSet::new();
-    for r in all() {
+    for resource in all() {
         assert!(
-            seen.insert((r.group, r.version, r.plural)),
+            seen.insert((resource.group, resource.version, resource.plural)),
             "{}/{} {}",
-            r.group,
-            r.version,
-            r.plural
+            resource.group,
+            resource.version,
+            resource.plural
         );
-        assert!(!r.kind.is_empty() && !r.plural.is_empty() && !r.verbs.is_empty(), "{}", r.kind);
-        assert!(r.verbs.is_sorted(), "{} verbs", r.plural);
+        assert!(
+            !resource.kind.is_empty() && !resource.plural.is_empty() && !resource.verbs.is_empty(),
+            "{}",
+            resource.kind
+        );
+        assert!(resource.verbs.is_sorted(), "{} verbs", resource.plural);
     }
 }
 
 #[test]
 fn views_point_to_entries() {
-    for r in all() {
-        let Some(legacy) = r.legacy else { continue };
+    for resource in all() {
+        let Some(legacy) = resource.legacy else { continue };
         let (group, version, plural) = legacy.current;
         assert!(
             find(group, version, plural).is_some_and(|stored| stored.legacy.is_none()),
             "{}",
-            r.api_version()
+            resource.api_version()
         );
-        assert_eq!(r.stored().namespaced, r.namespaced, "{}", r.plural);
+        assert_eq!(resource.stored().namespaced, resource.namespaced, "{}", resource.plural);
         // A dropped version must not show objects twice in `get all`.
-        assert!(legacy.warning.is_none() || r.categories.is_empty(), "{}", r.plural);
+        assert!(legacy.warning.is_none() || resource.categories.is_empty(), "{}", resource.plural);
     }
 }
 
 #[test]
 fn current_groups_come_first() {
     let groups: Vec<_> = groups().iter().map(|(group, _)| *group).collect();
-    let at = |group| groups.iter().position(|g| *g == group);
-    assert_eq!(at(""), Some(0));
-    assert!(at("apps") < at("extensions"));
-    assert!(at("networking.k8s.io") < at("extensions"));
+    let position = |group| groups.iter().position(|g| *g == group);
+    assert_eq!(position(""), Some(0));
+    assert!(position("apps") < position("extensions"));
+    assert!(position("networking.k8s.io") < position("extensions"));
     assert_eq!(super::groups()[1].0, "apiregistration.k8s.io");
     assert_eq!(super::groups()[2], ("apps", vec!["v1", "v1beta2", "v1beta1", "v1alpha1"]));
     assert_eq!(
@@ -55,21 +59,22 @@ fn current_groups_come_first() {
 
 #[test]
 fn entries_have_the_names_of_their_types() {
-    for r in all() {
+    for resource in all() {
         // A view has the type of what it shows; what nobody can write has none.
-        if r.legacy.is_some_and(|legacy| !legacy.own_type) || !r.verbs.contains(&"create") {
+        if resource.legacy.is_some_and(|legacy| !legacy.own_type)
+            || !resource.verbs.contains(&"create")
+        {
             continue;
         }
-        let mut object =
-            json!({"apiVersion": r.api_version(), "kind": r.kind, "metadata": {"name": "x"}});
+        let mut object = json!({"apiVersion": resource.api_version(), "kind": resource.kind, "metadata": {"name": "x"}});
         assert_eq!(
-            r.behaviour.normalize(&mut object),
+            resource.behaviour.normalize(&mut object),
             Ok(Vec::new()),
             "{} {}",
-            r.api_version(),
-            r.kind
+            resource.api_version(),
+            resource.kind
         );
-        assert_eq!(object["kind"], r.kind);
+        assert_eq!(object["kind"], resource.kind);
         assert_eq!(object["metadata"]["name"], "x");
     }
 }
@@ -253,16 +258,16 @@ fn kinds_come_and_go_by_replacing_the_catalogue() {
         ..Resource::BASE
     };
     let before = Catalogue::built_in();
-    let with = Catalogue::new(before.all().chain([&WIDGETS]));
+    let with_widgets = Catalogue::new(before.all().chain([&WIDGETS]));
     for found in [
-        with.find("example.org", "v1alpha1", "widgets"),
-        with.find_kind("example.org", "v1alpha1", "Widget"),
+        with_widgets.find("example.org", "v1alpha1", "widgets"),
+        with_widgets.find_kind("example.org", "v1alpha1", "Widget"),
     ] {
         assert_eq!(found.map(|r| r.singular), Some("widget"));
     }
-    assert_eq!(with.groups().last().unwrap(), &("example.org", vec!["v1alpha1"]));
-    assert_eq!(with.groups().len(), before.groups().len() + 1);
+    assert_eq!(with_widgets.groups().last().unwrap(), &("example.org", vec!["v1alpha1"]));
+    assert_eq!(with_widgets.groups().len(), before.groups().len() + 1);
     assert!(before.find("example.org", "v1alpha1", "widgets").is_none());
-    let without = Catalogue::new(with.all().filter(|r| r.group != "example.org"));
-    assert_eq!(without.groups(), before.groups());
+    let without_widgets = Catalogue::new(with_widgets.all().filter(|r| r.group != "example.org"));
+    assert_eq!(without_widgets.groups(), before.groups());
 }

@@ -19,7 +19,7 @@ use crate::kinds::disabled;
 use crate::shape::{self, Shape, Struct};
 use crate::table::{self, Printer};
 use crate::untyped::Place as _;
-use crate::validation::meta::{check_update, finalizer_domains, object_meta};
+use crate::validation::meta::{check_update, validate_finalizer_domains, validate_new_metadata};
 use crate::validation::{self, MetaRules, names, ratchet};
 
 /// Checks a change: new, old, and which part is written.
@@ -45,8 +45,8 @@ pub(crate) trait Validate: Metadata<Ty = ObjectMeta> {
 
     /// Runs the rules for a new object with the given collector.
     fn collect_errors(&self, mut errors: Errors) -> Vec<FieldError> {
-        object_meta(&mut errors, self.metadata(), Self::META);
-        finalizer_domains(&mut errors, self.metadata(), Self::GROUP, Self::KIND);
+        validate_new_metadata(&mut errors, self.metadata(), Self::META);
+        validate_finalizer_domains(&mut errors, self.metadata(), Self::GROUP, Self::KIND);
         Self::validate(&mut errors, self);
         errors.into_vec()
     }
@@ -54,7 +54,7 @@ pub(crate) trait Validate: Metadata<Ty = ObjectMeta> {
     /// All rules that the change from `old` breaks.
     fn update_errors(&self, old: &Self, part: Part) -> Vec<FieldError> {
         check_update(self.metadata(), old.metadata(), |errors| {
-            finalizer_domains(errors, self.metadata(), Self::GROUP, Self::KIND);
+            validate_finalizer_domains(errors, self.metadata(), Self::GROUP, Self::KIND);
             Self::validate_update(errors, self, old, part);
         })
     }
@@ -114,11 +114,13 @@ where
     T: k8s_openapi::Resource + Serialize + DeserializeOwned,
 {
     fn normalize(&self, object: &mut Value) -> Result<Vec<String>, String> {
-        normalize(T::KIND, self.shape(), object, |object| encode(&decode::<T>(object)?))
+        normalize_by_round_trip(T::KIND, self.shape(), object, |object| {
+            encode(&decode::<T>(object)?)
+        })
     }
 
     fn default(&self, object: &mut Value) {
-        change(object, self.default);
+        apply_typed_hook(object, self.default);
         // A default may be a value that upstream's types leave out.
         if let Some(shape) = self.shape().filter(|_| self.default.is_some()) {
             // A quantity that cannot be read is for validation to report.
@@ -130,7 +132,7 @@ where
         disabled::drop_fields(T::KIND, object, None);
         prepare::create(object, &self.rules);
         strategy::prepare_create((T::GROUP, T::KIND), object);
-        change(object, self.prepare);
+        apply_typed_hook(object, self.prepare);
         if let Some(status) = self.status
             && let Ok(typed) = decode(object)
         {
@@ -151,8 +153,8 @@ where
     }
 
     fn validate_create(&self, object: &Value) -> Vec<FieldError> {
-        let Some(validate) = self.validate else { return create_meta(object) };
-        match read::<T>(object) {
+        let Some(validate) = self.validate else { return validate_metadata_only(object) };
+        match decode_for_validation::<T>(object) {
             Ok(typed) => validate(&typed),
             Err(error) => vec![error],
         }
@@ -161,9 +163,9 @@ where
     fn validate_update(&self, object: &Value, old: &Value, part: Part) -> Vec<FieldError> {
         // Of a binding, only the annotations come from the client.
         let validate = self.validate_update.filter(|_| part != Part::Other("binding"));
-        let Some(validate) = validate else { return update_meta(object, old) };
-        validate_change(self, object, old, &|new, old| {
-            Ok(validate(&read::<T>(new)?, &read::<T>(old)?, part))
+        let Some(validate) = validate else { return validate_metadata_update(object, old) };
+        validate_update_with_rules(self, object, old, &|new, old| {
+            Ok(validate(&decode_for_validation::<T>(new)?, &decode_for_validation::<T>(old)?, part))
         })
     }
 
@@ -176,7 +178,7 @@ where
     }
 
     fn selectable(&self, object: &Value, field: &str) -> Option<String> {
-        self.selectable.contains(&field).then(|| field_text(object, field))
+        self.selectable.contains(&field).then(|| selectable_field_value(object, field))
     }
 
     fn shape(&self) -> Option<&'static Struct> {
@@ -189,7 +191,7 @@ where
 }
 
 /// [`Behaviour::normalize`], compiled once for all kinds. `round_trip` passes the kind's type.
-fn normalize(
+fn normalize_by_round_trip(
     kind: &str,
     shape: Option<&'static Struct>,
     object: &mut Value,
@@ -199,8 +201,11 @@ fn normalize(
     if read.is_err() && shape.is_some_and(|shape| shape::repair(object, Shape::Struct(shape))) {
         read = round_trip(object);
     }
-    let read = read.map_err(|error| explain(kind, object, shape, &error))?;
-    let unknown = shape.map_or(Ok(Vec::new()), |shape| shape::check_fields(object, shape))?;
+    let read = read.map_err(|error| decode_error_message(kind, object, shape, &error))?;
+    let unknown = match shape {
+        Some(shape) => shape::check_fields_and_times(object, shape)?,
+        None => Vec::new(),
+    };
     *object = read;
     if let Some(shape) = shape {
         shape::canonicalize(object, shape)?;
@@ -214,14 +219,14 @@ pub(crate) fn schema_of(shape: Option<&Struct>) -> Value {
 }
 
 /// The broken rules, or the reason why an object is not of its type.
-type Checked = Result<Vec<FieldError>, FieldError>;
+type ValidationResult = Result<Vec<FieldError>, FieldError>;
 
 /// [`Behaviour::validate_update`], compiled once for all kinds. `rules` takes the new object first.
-fn validate_change(
+fn validate_update_with_rules(
     kind: &dyn Behaviour,
     object: &Value,
     old: &Value,
-    rules: &dyn Fn(&Value, &Value) -> Checked,
+    rules: &dyn Fn(&Value, &Value) -> ValidationResult,
 ) -> Vec<FieldError> {
     let check = |new: &Value, old: &Value| match kind.shape() {
         Some(shape) => rules(new, &shape::spelled_like(old, new, Shape::Struct(shape))),
@@ -237,14 +242,16 @@ fn validate_change(
         object
     });
     match check(&new, &old) {
-        Ok(errors) => ratchet::new_errors(errors, || check(&old, &old).unwrap_or_default()),
+        Ok(errors) => {
+            ratchet::drop_existing_errors(errors, || check(&old, &old).unwrap_or_default())
+        }
         Err(error) => vec![error],
     }
 }
 
 /// Validates the metadata of a kind without rules of its own.
-pub(crate) fn create_meta(object: &Value) -> Vec<FieldError> {
-    match read::<ObjectMeta>(&object["metadata"]) {
+pub(crate) fn validate_new_metadata(object: &Value) -> Vec<FieldError> {
+    match decode_for_validation::<ObjectMeta>(&object["metadata"]) {
         Ok(meta) => {
             // The server has set or removed the namespace already.
             let rules =
@@ -255,15 +262,18 @@ pub(crate) fn create_meta(object: &Value) -> Vec<FieldError> {
     }
 }
 
-pub(crate) fn update_meta(object: &Value, old: &Value) -> Vec<FieldError> {
+pub(crate) fn validate_metadata_update(object: &Value, old: &Value) -> Vec<FieldError> {
     // Errors that the stored object has already are excused.
     if object["metadata"] == old["metadata"] {
         return Vec::new();
     }
-    match (read::<ObjectMeta>(&object["metadata"]), read::<ObjectMeta>(&old["metadata"])) {
+    match (
+        decode_for_validation::<ObjectMeta>(&object["metadata"]),
+        decode_for_validation::<ObjectMeta>(&old["metadata"]),
+    ) {
         (Ok(new), Ok(old)) => {
             let errors = validation::generic_update(&new, &old);
-            ratchet::new_errors(errors, || validation::generic_update(&old, &old))
+            ratchet::drop_existing_errors(errors, || validation::generic_update(&old, &old))
         }
         (Err(error), _) | (_, Err(error)) => vec![error],
     }
@@ -271,7 +281,7 @@ pub(crate) fn update_meta(object: &Value, old: &Value) -> Vec<FieldError> {
 
 /// Runs a hook over an object. Objects of the wrong type stay unchanged, and
 /// validation reports them later.
-pub(super) fn change<T: Serialize + DeserializeOwned>(
+pub(super) fn apply_typed_hook<T: Serialize + DeserializeOwned>(
     object: &mut Value,
     hook: Option<fn(&mut T)>,
 ) {
@@ -284,7 +294,7 @@ pub(super) fn change<T: Serialize + DeserializeOwned>(
     }
 }
 
-pub(super) fn read<T: DeserializeOwned>(object: &Value) -> Result<T, FieldError> {
+pub(super) fn decode_for_validation<T: DeserializeOwned>(object: &Value) -> Result<T, FieldError> {
     decode(object).map_err(|error| FieldError {
         field: String::new(),
         reason: FieldReason::TypeInvalid,
@@ -294,7 +304,7 @@ pub(super) fn read<T: DeserializeOwned>(object: &Value) -> Result<T, FieldError>
 }
 
 /// Text of the field at a dotted path, for field selectors.
-fn field_text(object: &Value, field: &str) -> String {
+fn selectable_field_value(object: &Value, field: &str) -> String {
     let path = match field {
         // These names are not paths. The source of an event is in one of two fields.
         "source" if object["source"]["component"].as_str().is_none_or(str::is_empty) => {
@@ -321,7 +331,7 @@ fn field_text(object: &Value, field: &str) -> String {
 /// Error message for an object of the wrong type, in the words of Go's decoder,
 /// since users search for that text:
 /// `json: cannot unmarshal string into Go struct field Deployment.spec.replicas of type int32`.
-fn explain(
+fn decode_error_message(
     kind: &str,
     object: &Value,
     shape: Option<&'static Struct>,

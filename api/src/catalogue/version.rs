@@ -3,29 +3,30 @@
 use std::cmp::{Ordering, Reverse};
 
 /// Compares two versions. The preferred one is less.
-pub fn compare(one: &str, other: &str) -> Ordering {
-    key(one).cmp(&key(other)).then_with(|| one.cmp(other))
+pub fn compare(left: &str, right: &str) -> Ordering {
+    version_sort_key(left).cmp(&version_sort_key(right)).then_with(|| left.cmp(right))
 }
 
 /// Names of another form come last, in the order of the alphabet.
-fn key(version: &str) -> (bool, Reverse<(u8, u64, u64)>) {
-    (parse(version).is_none(), Reverse(parse(version).unwrap_or_default()))
+fn version_sort_key(version: &str) -> (bool, Reverse<(u8, u64, u64)>) {
+    (parse_api_version(version).is_none(), Reverse(parse_api_version(version).unwrap_or_default()))
 }
 
 /// Stability, major version and number of the beta or alpha.
-fn parse(version: &str) -> Option<(u8, u64, u64)> {
+fn parse_api_version(version: &str) -> Option<(u8, u64, u64)> {
     let rest = version.strip_prefix('v')?;
     let end = rest.find(|c: char| !c.is_ascii_digit()).unwrap_or(rest.len());
     let (major, rest) = rest.split_at(end);
     let major = major.parse().ok().filter(|major| *major > 0)?;
     let minor = |text: &str| text.parse().ok().filter(|minor| *minor > 0);
-    match rest {
-        "" => Some((2, major, 0)),
-        _ => match rest.strip_prefix("beta") {
-            Some(number) => Some((1, major, minor(number)?)),
-            None => Some((0, major, minor(rest.strip_prefix("alpha")?)?)),
-        },
+    if rest.is_empty() {
+        return Some((2, major, 0));
     }
+    if let Some(number) = rest.strip_prefix("beta") {
+        return Some((1, major, minor(number)?));
+    }
+    let number = rest.strip_prefix("alpha")?;
+    Some((0, major, minor(number)?))
 }
 
 #[cfg(test)]

@@ -13,7 +13,7 @@ use super::{ESTABLISHED, NAMES_ACCEPTED, TERMINATING};
 use crate::conditions;
 use crate::untyped::Place as _;
 
-const APPROVAL: &str = "KubernetesAPIApprovalPolicyConformant";
+const APPROVAL_CONDITION: &str = "KubernetesAPIApprovalPolicyConformant";
 
 /// Annotation with the approval of a kind in a group of Kubernetes itself.
 pub const APPROVED: &str = "api-approved.kubernetes.io";
@@ -40,54 +40,63 @@ impl Taken {
 /// Computes names and conditions of a definition. `now` is the time of a transition.
 /// Returns the status if it changes.
 pub fn plan_status(definition: &Value, taken: &Taken, now: &str) -> Option<Value> {
-    let names = |path: &str| -> Names {
+    let names_at = |path: &str| -> Names {
         let names = definition.pointer(path).cloned().unwrap_or_default();
         serde_json::from_value(names).unwrap_or_default()
     };
-    let wanted = names("/spec/names");
-    let accepted = names("/status/acceptedNames");
-    let free =
-        |name: &str, own: &str, taken: &HashSet<String>| name == own || !taken.contains(name);
-    let mut new = accepted.clone();
-    let mut refused: Option<(&str, String)> = None;
-    let mut refuse = |reason, names: &[&str]| {
+    let wanted = names_at("/spec/names");
+    let accepted = names_at("/status/acceptedNames");
+    let is_available = |name: &str, current: &str, taken: &HashSet<String>| {
+        name == current || !taken.contains(name)
+    };
+    let mut new_names = accepted.clone();
+    let mut conflict: Option<(&str, String)> = None;
+    let mut record_conflict = |reason, names: &[&str]| {
         let in_use: Vec<String> =
             names.iter().map(|name| format!("{name:?} is already in use")).collect();
         let message = match in_use.as_slice() {
-            [one] => one.clone(),
+            [single] => single.clone(),
             many => format!("[{}]", many.join(", ")),
         };
-        refused = Some((reason, message));
+        conflict = Some((reason, message));
     };
     let resources = [
-        ("PluralConflict", &wanted.plural, &mut new.plural, &taken.resources),
-        ("SingularConflict", &wanted.singular, &mut new.singular, &taken.resources),
+        ("PluralConflict", &wanted.plural, &mut new_names.plural, &taken.resources),
+        ("SingularConflict", &wanted.singular, &mut new_names.singular, &taken.resources),
     ];
     for (reason, wanted, name, taken) in resources {
-        if free(wanted, name, taken) { name.clone_from(wanted) } else { refuse(reason, &[wanted]) }
+        if is_available(wanted, name, taken) {
+            name.clone_from(wanted)
+        } else {
+            record_conflict(reason, &[wanted])
+        }
     }
-    let short: Vec<&str> = (wanted.short_names.iter())
+    let short_names_in_use: Vec<&str> = (wanted.short_names.iter())
         .filter(|name| !accepted.short_names.contains(name) && taken.resources.contains(*name))
         .map(String::as_str)
         .collect();
-    if short.is_empty() {
-        new.short_names.clone_from(&wanted.short_names);
+    if short_names_in_use.is_empty() {
+        new_names.short_names.clone_from(&wanted.short_names);
     } else {
-        refuse("ShortNamesConflict", &short);
+        record_conflict("ShortNamesConflict", &short_names_in_use);
     }
     let kinds = [
-        ("KindConflict", &wanted.kind, &mut new.kind, &taken.kinds),
-        ("ListKindConflict", &wanted.list_kind, &mut new.list_kind, &taken.kinds),
+        ("KindConflict", &wanted.kind, &mut new_names.kind, &taken.kinds),
+        ("ListKindConflict", &wanted.list_kind, &mut new_names.list_kind, &taken.kinds),
     ];
     for (reason, wanted, name, taken) in kinds {
-        if free(wanted, name, taken) { name.clone_from(wanted) } else { refuse(reason, &[wanted]) }
+        if is_available(wanted, name, taken) {
+            name.clone_from(wanted)
+        } else {
+            record_conflict(reason, &[wanted])
+        }
     }
-    new.categories.clone_from(&wanted.categories);
+    new_names.categories.clone_from(&wanted.categories);
 
     let mut status = definition.get("status").cloned().unwrap_or_else(|| json!({}));
     let before = status.clone();
-    status.put(&["acceptedNames"], names_value(&new));
-    match &refused {
+    status.put(&["acceptedNames"], names_to_json(&new_names));
+    match &conflict {
         Some((reason, message)) => {
             set(&mut status, NAMES_ACCEPTED, "False", reason, message, now);
             // A kind that was served before stays so, under its old names.
@@ -105,8 +114,8 @@ pub fn plan_status(definition: &Value, taken: &Taken, now: &str) -> Option<Value
             }
         }
     }
-    if let Some((state, reason, message)) = approval(definition) {
-        set(&mut status, APPROVAL, state, reason, &message, now);
+    if let Some((state, reason, message)) = approval_condition(definition) {
+        set(&mut status, APPROVAL_CONDITION, state, reason, &message, now);
     }
     (status != before).then_some(status)
 }
@@ -132,7 +141,7 @@ pub fn terminate(definition: &mut Value, now: &str) {
     set(status, TERMINATING, "True", "InstanceDeletionPending", message, now);
 }
 
-fn names_value(names: &Names) -> Value {
+fn names_to_json(names: &Names) -> Value {
     let mut value = Map::new();
     for (name, text) in [
         ("plural", &names.plural),
@@ -156,11 +165,11 @@ fn names_value(names: &Names) -> Value {
 pub fn is_protected(group: &str) -> bool {
     ["k8s.io", "kubernetes.io"]
         .iter()
-        .any(|owned| group == *owned || group.ends_with(&format!(".{owned}")))
+        .any(|domain| group == *domain || group.ends_with(&format!(".{domain}")))
 }
 
 /// State, reason and message of the condition about the approval, if the group needs it.
-fn approval(definition: &Value) -> Option<(&'static str, &'static str, String)> {
+fn approval_condition(definition: &Value) -> Option<(&'static str, &'static str, String)> {
     let group = definition.pointer("/spec/group").and_then(Value::as_str).unwrap_or_default();
     if !is_protected(group) {
         return None;
@@ -184,23 +193,27 @@ mod tests {
 
     const NOW: &str = "2026-01-01T00:00:00Z";
 
-    fn widget() -> Value {
+    fn widget_crd() -> Value {
         json!({"metadata": {"name": "widgets.a.example"}, "spec": {"group": "a.example", "names": {
             "plural": "widgets", "singular": "widget", "kind": "Widget", "listKind": "WidgetList", "shortNames": ["w"]}}})
     }
 
-    fn state(status: &Value, r#type: &str) -> String {
+    fn state_and_reason(status: &Value, r#type: &str) -> String {
         let conditions = status["conditions"].as_array().unwrap();
-        let found = conditions.iter().find(|one| one["type"] == r#type).unwrap();
-        format!("{} {}", found["status"].as_str().unwrap(), found["reason"].as_str().unwrap())
+        let condition = conditions.iter().find(|condition| condition["type"] == r#type).unwrap();
+        format!(
+            "{} {}",
+            condition["status"].as_str().unwrap(),
+            condition["reason"].as_str().unwrap()
+        )
     }
 
     #[test]
     fn free_names_establish_a_kind() {
-        let mut definition = widget();
+        let mut definition = widget_crd();
         let status = plan_status(&definition, &Taken::default(), NOW).unwrap();
         assert_eq!(status["acceptedNames"], definition["spec"]["names"]);
-        assert_eq!(state(&status, ESTABLISHED), "True InitialNamesAccepted");
+        assert_eq!(state_and_reason(&status, ESTABLISHED), "True InitialNamesAccepted");
         definition["status"] = status;
         assert_eq!(plan_status(&definition, &Taken::default(), "later"), None);
     }
@@ -214,15 +227,15 @@ mod tests {
             kind: "Widget".into(),
             ..Names::default()
         });
-        let mut definition = widget();
+        let mut definition = widget_crd();
         let status = plan_status(&definition, &other, NOW).unwrap();
-        assert_eq!(state(&status, NAMES_ACCEPTED), "False KindConflict");
-        assert_eq!(state(&status, ESTABLISHED), "False NotAccepted");
+        assert_eq!(state_and_reason(&status, NAMES_ACCEPTED), "False KindConflict");
+        assert_eq!(state_and_reason(&status, ESTABLISHED), "False NotAccepted");
         assert_eq!(status["conditions"][0]["message"], "\"Widget\" is already in use");
         assert_eq!(status["acceptedNames"]["plural"], "widgets");
         definition["status"] = status;
         let status = plan_status(&definition, &Taken::default(), "later").unwrap();
-        assert_eq!(state(&status, ESTABLISHED), "True InitialNamesAccepted");
+        assert_eq!(state_and_reason(&status, ESTABLISHED), "True InitialNamesAccepted");
         assert_eq!(status["conditions"][0]["lastTransitionTime"], "later");
 
         // An established kind keeps its names and stays established.
@@ -230,8 +243,8 @@ mod tests {
         definition["spec"]["names"]["shortNames"] = json!(["x"]);
         other.resources.insert("x".into());
         let status = plan_status(&definition, &other, NOW).unwrap();
-        assert_eq!(state(&status, NAMES_ACCEPTED), "False ShortNamesConflict");
-        assert_eq!(state(&status, ESTABLISHED), "True InitialNamesAccepted");
+        assert_eq!(state_and_reason(&status, NAMES_ACCEPTED), "False ShortNamesConflict");
+        assert_eq!(state_and_reason(&status, ESTABLISHED), "True InitialNamesAccepted");
         assert_eq!(status["acceptedNames"]["shortNames"], json!(["w"]));
     }
 }

@@ -16,12 +16,12 @@ pub const MAX_OBJECT_BYTES: usize = 4 << 20;
 /// Sets the defaults of missing fields, also inside of defaults. A `null` where the
 /// schema allows none counts as a missing field.
 pub fn default(value: &mut Value, schema: &Schema) {
-    Defaulter::default().value(value, schema);
+    Defaulter::default().set_defaults(value, schema);
 }
 
 /// As [`default`], but a `null` with a type and without a default stays.
-pub(super) fn default_applied(value: &mut Value, schema: &Schema) {
-    Defaulter { keeps_nulls: true, ..Defaulter::default() }.value(value, schema);
+pub(super) fn default_after_apply(value: &mut Value, schema: &Schema) {
+    Defaulter { keeps_nulls: true, ..Defaulter::default() }.set_defaults(value, schema);
 }
 
 /// Sets defaults, and counts their size.
@@ -31,28 +31,30 @@ pub(super) struct Defaulter {
     keeps_nulls: bool,
     /// Indexes of the properties with defaults, by the schema's address. Otherwise each item
     /// of a list would cost as much as its schema has properties.
-    with_defaults: HashMap<*const Schema, Vec<usize>>,
+    properties_with_defaults: HashMap<*const Schema, Vec<usize>>,
 }
 
 impl Defaulter {
     /// Whether it has stopped.
-    pub(super) fn is_full(&self) -> bool {
+    pub(super) fn has_exceeded_size_limit(&self) -> bool {
         self.added_bytes > MAX_OBJECT_BYTES
     }
 
-    pub(super) fn value(&mut self, value: &mut Value, schema: &Schema) {
+    pub(super) fn set_defaults(&mut self, value: &mut Value, schema: &Schema) {
         match value {
-            _ if self.is_full() => {}
-            Value::Object(map) => self.object(map, schema),
+            _ if self.has_exceeded_size_limit() => {}
+            Value::Object(map) => self.set_object_defaults(map, schema),
             Value::Array(items) => {
-                let Some(item) = schema.items.as_deref() else { return };
-                items.iter_mut().for_each(|value| self.field(value, item));
+                let Some(item_schema) = schema.items.as_deref() else { return };
+                items
+                    .iter_mut()
+                    .for_each(|value| self.replace_null_and_set_defaults(value, item_schema));
             }
             _ => {}
         }
     }
 
-    fn object(&mut self, map: &mut Map<String, Value>, schema: &Schema) {
+    fn set_object_defaults(&mut self, map: &mut Map<String, Value>, schema: &Schema) {
         map.retain(|name, value| {
             !value.is_null()
                 || schema.field(name).is_none_or(|field| {
@@ -61,38 +63,43 @@ impl Defaulter {
                         || (self.keeps_nulls && field.kind != Type::Any)
                 })
         });
-        let all = &schema.properties;
-        let find = || (0..all.len()).filter(|at| all[*at].1.default.is_some()).collect();
-        for at in self.with_defaults.entry(std::ptr::from_ref(schema)).or_insert_with(find) {
-            let (name, field) = &all[*at];
-            if let Some(default) = field.default.as_ref().filter(|_| !map.contains_key(&**name)) {
-                self.added_bytes += name.len() + KEY_BYTES + least_bytes(default);
+        let properties = &schema.properties;
+        let find_indexes = || {
+            (0..properties.len()).filter(|index| properties[*index].1.default.is_some()).collect()
+        };
+        let cached_indexes = self.properties_with_defaults.entry(std::ptr::from_ref(schema));
+        for index in cached_indexes.or_insert_with(find_indexes) {
+            let (name, field) = &properties[*index];
+            if let Some(default) = &field.default
+                && !map.contains_key(&**name)
+            {
+                self.added_bytes += name.len() + KEY_PUNCTUATION_BYTES + least_bytes(default);
                 map.insert(name.to_string(), (**default).clone());
             }
         }
         for (name, value) in map {
             if let Some(field) = schema.field(name) {
-                self.field(value, field);
+                self.replace_null_and_set_defaults(value, field);
             }
         }
     }
 
     /// Replaces a `null` that the schema does not allow by its default, and goes on inside.
-    fn field(&mut self, value: &mut Value, schema: &Schema) {
+    fn replace_null_and_set_defaults(&mut self, value: &mut Value, schema: &Schema) {
         if value.is_null()
             && !schema.nullable
-            && !self.is_full()
+            && !self.has_exceeded_size_limit()
             && let Some(default) = &schema.default
         {
             self.added_bytes += least_bytes(default);
             *value = (**default).clone();
         }
-        self.value(value, schema);
+        self.set_defaults(value, schema);
     }
 }
 
 /// The quotes and the colon of a key.
-const KEY_BYTES: usize = 3;
+const KEY_PUNCTUATION_BYTES: usize = 3;
 
 /// A lower bound of a value's length as JSON.
 pub fn least_bytes(value: &Value) -> usize {
@@ -100,8 +107,10 @@ pub fn least_bytes(value: &Value) -> usize {
         Value::String(text) => text.len() + 2,
         Value::Array(items) => 1 + items.iter().map(|item| least_bytes(item) + 1).sum::<usize>(),
         Value::Object(map) => {
-            let field = |(name, value): (&String, _)| name.len() + KEY_BYTES + least_bytes(value);
-            2 + map.iter().map(field).sum::<usize>()
+            let field_bytes = |(name, value): (&String, _)| {
+                name.len() + KEY_PUNCTUATION_BYTES + least_bytes(value)
+            };
+            2 + map.iter().map(field_bytes).sum::<usize>()
         }
         _ => 1,
     }

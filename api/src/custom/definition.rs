@@ -220,22 +220,24 @@ impl Definition {
         let stored: Stored =
             serde_json::from_slice((*source).as_ref()).map_err(|error| error.to_string())?;
         let Stored { metadata, spec, status } = stored;
-        let established = |condition: &Condition| {
+        let is_established = |condition: &Condition| {
             condition.r#type == super::ESTABLISHED && condition.status == "True"
         };
         Ok(Self {
             name: metadata.name,
             uid: metadata.uid,
             terminating: metadata.deletion_timestamp.is_some(),
-            awaits_cleanup: metadata.finalizers.iter().any(|known| known == super::CLEANUP),
+            awaits_cleanup: metadata.finalizers.iter().any(|finalizer| finalizer == super::CLEANUP),
             generation: metadata.generation,
             has_all_names: spec.names == status.accepted_names,
             group: spec.group,
             namespaced: spec.scope == "Namespaced",
             preserves_unknown: spec.preserve_unknown_fields,
-            converts_by_webhook: spec.conversion.is_some_and(|how| how.strategy == "Webhook"),
+            converts_by_webhook: spec
+                .conversion
+                .is_some_and(|conversion| conversion.strategy == "Webhook"),
             versions: spec.versions,
-            established: status.conditions.iter().flatten().any(established),
+            established: status.conditions.iter().flatten().any(is_established),
             names: status.accepted_names,
             revision,
             conversion: OnceLock::new(),
@@ -245,8 +247,8 @@ impl Definition {
 
     /// The definition without its bytes and schemas, with `version` as the first. That is
     /// enough for the last events of a watch.
-    pub(super) fn outline(&self, version: &Version) -> Self {
-        let brief =
+    pub(super) fn to_outline(&self, version: &Version) -> Self {
+        let without_description =
             |column: &PrinterColumn| PrinterColumn { description: String::new(), ..column.clone() };
         let versions = [version, self.storage()].map(|version| Version {
             name: version.name.clone(),
@@ -255,7 +257,7 @@ impl Definition {
             additional_printer_columns: version
                 .additional_printer_columns
                 .iter()
-                .map(brief)
+                .map(without_description)
                 .collect(),
             selectable_fields: version.selectable_fields.clone(),
             ..Version::default()
@@ -280,8 +282,9 @@ impl Definition {
     /// The version in which objects are stored.
     pub fn storage(&self) -> &Version {
         // Validation allows exactly one.
-        static NONE: std::sync::LazyLock<Version> = std::sync::LazyLock::new(Version::default);
-        self.versions.iter().find(|version| version.storage).unwrap_or(&NONE)
+        static EMPTY_VERSION: std::sync::LazyLock<Version> =
+            std::sync::LazyLock::new(Version::default);
+        self.versions.iter().find(|version| version.storage).unwrap_or(&EMPTY_VERSION)
     }
 
     /// Its size in bytes.
@@ -305,16 +308,16 @@ impl Definition {
 
     /// The validation rules of a version, if it has any.
     pub fn rules<'a>(&self, version: &'a Version) -> Option<&'a Rules> {
-        let rules = || Rules::new(&self.raw_schema(&version.name)?);
-        version.rules.get_or_init(rules).as_ref()
+        let compile_rules = || Rules::new(&self.raw_schema(&version.name)?);
+        version.rules.get_or_init(compile_rules).as_ref()
     }
 
     /// `spec.conversion` as it was written.
     pub fn conversion(&self) -> &Value {
-        self.conversion.get_or_init(|| self.raw_conversion().unwrap_or_default())
+        self.conversion.get_or_init(|| self.parse_conversion().unwrap_or_default())
     }
 
-    fn raw_conversion(&self) -> Option<Value> {
+    fn parse_conversion(&self) -> Option<Value> {
         #[derive(Deserialize)]
         struct Stored {
             spec: Spec,
@@ -329,8 +332,9 @@ impl Definition {
     /// The schema of a version as it was written.
     pub fn raw_schema(&self, version: &str) -> Option<Value> {
         let schemas: Schemas = serde_json::from_slice((*self.source).as_ref()).ok()?;
-        let found = schemas.spec.versions.into_iter().find(|known| known.name == version)?;
-        found.schema?.schema
+        let matching =
+            schemas.spec.versions.into_iter().find(|candidate| candidate.name == version)?;
+        matching.schema?.schema
     }
 }
 

@@ -6,7 +6,7 @@ use std::collections::HashSet;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde_json::{Map, Value, json};
 
-use super::prune::{MAX_REPORTED, META};
+use super::prune::{COMMON_FIELD_NAMES, MAX_REPORTED};
 use super::schema::Schema;
 use crate::field::{Errors, FieldError, Path, fill_text, text};
 use crate::shape::{self, Shape, Struct};
@@ -14,7 +14,10 @@ use crate::validation::{MetaRules, generic_create, names};
 
 /// Reads metadata as its type, which the server relies on, and returns its unknown
 /// fields.
-pub(super) fn metadata(object: &mut Map<String, Value>, path: &str) -> Result<Vec<String>, String> {
+pub(super) fn normalize_metadata(
+    object: &mut Map<String, Value>,
+    path: &str,
+) -> Result<Vec<String>, String> {
     let metadata = object.remove("metadata").unwrap_or_default();
     let mut metadata = if metadata.is_null() { json!({}) } else { metadata };
     let Some(shape) = Struct::named("meta.v1.ObjectMeta") else { return Ok(Vec::new()) };
@@ -37,16 +40,16 @@ pub(super) fn metadata(object: &mut Map<String, Value>, path: &str) -> Result<Ve
 }
 
 /// Reads the metadata of embedded objects as its type.
-pub(super) fn normalize(
+pub(super) fn normalize_resources(
     value: &mut Value,
     schema: &Schema,
     path: &mut String,
     unknown: &mut Vec<String>,
 ) -> Result<(), String> {
-    let length = path.len();
+    let path_length = path.len();
     match value {
         Value::Object(map) => {
-            if length > 0 {
+            if path_length > 0 {
                 path.push('.');
             }
             for name in ["apiVersion", "kind"].into_iter().filter(|_| schema.embedded) {
@@ -55,58 +58,69 @@ pub(super) fn normalize(
                 }
             }
             if schema.embedded && map.contains_key("metadata") {
-                let named = if unknown.len() < MAX_REPORTED { &**path } else { "" };
-                unknown.extend(metadata(map, named)?);
+                let reported_path = if unknown.len() < MAX_REPORTED { &**path } else { "" };
+                unknown.extend(normalize_metadata(map, reported_path)?);
                 unknown.truncate(MAX_REPORTED);
             }
-            let inside = path.len();
+            let prefix_length = path.len();
             for (name, value) in map {
                 let Some(field) = schema.field(name) else { continue };
                 path.push_str(name);
-                normalize(value, field, path, unknown)?;
-                path.truncate(inside);
+                normalize_resources(value, field, path, unknown)?;
+                path.truncate(prefix_length);
             }
         }
         Value::Array(items) => {
-            let Some(item) = schema.items.as_deref() else { return Ok(()) };
-            for (at, value) in items.iter_mut().enumerate() {
-                path.push_str(&format!("[{at}]"));
-                normalize(value, item, path, unknown)?;
-                path.truncate(length);
+            let Some(item_schema) = schema.items.as_deref() else { return Ok(()) };
+            for (index, value) in items.iter_mut().enumerate() {
+                path.push_str(&format!("[{index}]"));
+                normalize_resources(value, item_schema, path, unknown)?;
+                path.truncate(path_length);
             }
         }
         _ => {}
     }
-    path.truncate(length);
+    path.truncate(path_length);
     Ok(())
 }
 
 /// Checks type and metadata of embedded objects. Those that `old` has already pass.
-pub(super) fn validate(object: &Value, old: Option<&Value>, schema: &Schema) -> Vec<FieldError> {
+pub(super) fn validate_resources(
+    object: &Value,
+    old: Option<&Value>,
+    schema: &Schema,
+) -> Vec<FieldError> {
     let mut errors = Vec::new();
     if !schema.any(&|schema| schema.embedded) {
         return errors;
     }
     let mut stored = HashSet::new();
     if let Some(old) = old {
-        each(old, schema, None, &mut |inner, _| {
-            _ = stored.insert(META.map(|name| inner.get(name)))
+        for_each_embedded_resource(old, schema, None, &mut |inner, _| {
+            _ = stored.insert(COMMON_FIELD_NAMES.map(|name| inner.get(name)))
         });
     }
-    each(object, schema, None, &mut |inner, path| {
-        if errors.len() < MAX_REPORTED && !stored.contains(&META.map(|name| inner.get(name))) {
-            let placed = |error: FieldError| FieldError {
+    for_each_embedded_resource(object, schema, None, &mut |inner, path| {
+        if errors.len() < MAX_REPORTED
+            && !stored.contains(&COMMON_FIELD_NAMES.map(|name| inner.get(name)))
+        {
+            let with_full_path = |error: FieldError| FieldError {
                 field: format!("{path}.{}", error.field),
                 ..error
             };
-            errors.extend(check(inner).into_iter().take(MAX_REPORTED).map(placed));
+            errors.extend(
+                validate_type_and_metadata(inner)
+                    .into_iter()
+                    .take(MAX_REPORTED)
+                    .map(with_full_path),
+            );
         }
     });
     errors
 }
 
 /// Visits the embedded objects. The root has no `path`, and is none of them.
-fn each<'v>(
+fn for_each_embedded_resource<'v>(
     value: &'v Value,
     schema: &Schema,
     path: Option<&Path<'_>>,
@@ -122,16 +136,16 @@ fn each<'v>(
             Some(path) => path.key(name),
             None => Path::root(name),
         };
-        each(value, field, Some(&path), visit);
+        for_each_embedded_resource(value, field, Some(&path), visit);
     }
     if let (Value::Array(items), Some(item), Some(path)) = (value, &schema.items, path) {
-        for (at, value) in items.iter().enumerate() {
-            each(value, item, Some(&path.index(at)), visit);
+        for (index, value) in items.iter().enumerate() {
+            for_each_embedded_resource(value, item, Some(&path.index(index)), visit);
         }
     }
 }
 
-fn check(object: &Value) -> Vec<FieldError> {
+fn validate_type_and_metadata(object: &Value) -> Vec<FieldError> {
     let mut errors = Errors::new();
     for name in ["apiVersion", "kind"] {
         let path = Path::root(name);
@@ -176,7 +190,8 @@ mod tests {
     fn type_and_metadata_are_checked_unless_they_are_stored() {
         let list = json!({"items": {"x-kubernetes-embedded-resource": true}});
         let schema = Schema::read(&json!({"properties": {"e": list}}));
-        let with = |metadata| json!({"apiVersion": "v1", "kind": "A", "metadata": metadata});
+        let with_metadata =
+            |metadata| json!({"apiVersion": "v1", "kind": "A", "metadata": metadata});
         let cases = [
             (json!({}), "e[0].apiVersion Required, e[0].kind Required"),
             (json!({"apiVersion": "", "kind": "A"}), "e[0].apiVersion Invalid"),
@@ -184,23 +199,32 @@ mod tests {
                 json!({"apiVersion": "a/b/c", "kind": "a_b"}),
                 "e[0].apiVersion Invalid, e[0].kind Invalid",
             ),
-            (with(json!({})), ""),
-            (with(json!({"name": "A:b", "namespace": "n"})), ""),
-            (with(json!({"name": "a/b"})), "e[0].metadata.name Invalid"),
-            (with(json!({"labels": {"a": "?"}})), "e[0].metadata.labels Invalid"),
+            (with_metadata(json!({})), ""),
+            (with_metadata(json!({"name": "A:b", "namespace": "n"})), ""),
+            (with_metadata(json!({"name": "a/b"})), "e[0].metadata.name Invalid"),
+            (with_metadata(json!({"labels": {"a": "?"}})), "e[0].metadata.labels Invalid"),
         ];
         for (inner, expected) in cases {
             let object = json!({"e": [inner]});
-            let found = validate(&object, None, &schema);
-            let found = Vec::from_iter(found.iter().map(|e| format!("{} {:?}", e.field, e.reason)));
-            assert_eq!(found.join(", "), expected);
+            let errors = validate_resources(&object, None, &schema);
+            let summaries =
+                Vec::from_iter(errors.iter().map(|e| format!("{} {:?}", e.field, e.reason)));
+            assert_eq!(summaries.join(", "), expected);
             assert_eq!(
-                validate(&json!({"e": [with(json!({})), inner]}), Some(&object), &schema),
+                validate_resources(
+                    &json!({"e": [with_metadata(json!({})), inner]}),
+                    Some(&object),
+                    &schema
+                ),
                 []
             );
         }
-        let read =
-            normalize(&mut json!({"e": [{"kind": 1}]}), &schema, &mut String::new(), &mut vec![]);
+        let read = normalize_resources(
+            &mut json!({"e": [{"kind": 1}]}),
+            &schema,
+            &mut String::new(),
+            &mut vec![],
+        );
         assert_eq!(read.unwrap_err(), "e[0].kind: Invalid value: 1: must be a string");
     }
 }

@@ -8,27 +8,27 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use super::definition::{Definition, Names, Scale};
-use super::kind::{Custom, Kind};
+use super::kind::{CustomKindBehaviour, Kind};
 use crate::catalogue::subresources::{SCALE, status};
 use crate::catalogue::{Resource, ScalePaths, version};
 
 /// The entries of custom kinds, each made once.
 #[derive(Default)]
 pub struct Entries {
-    known: HashMap<Key, (&'static Resource, &'static Custom)>,
-    texts: HashMap<String, &'static str>,
+    by_key: HashMap<EntryKey, (&'static Resource, &'static CustomKindBehaviour)>,
+    interned_strings: HashMap<String, &'static str>,
 }
 
 /// Everything that an entry says beside its behaviour.
 #[derive(PartialEq, Eq, Hash)]
-struct Key {
+struct EntryKey {
     group: String,
     version: String,
     names: Names,
     namespaced: bool,
-    status: bool,
+    has_status: bool,
     scale: Option<Scale>,
-    warning: Option<String>,
+    deprecation_warning: Option<String>,
 }
 
 impl Entries {
@@ -37,69 +37,78 @@ impl Entries {
         let versions = definition.versions.iter().enumerate().filter(|(_, version)| version.served);
         let mut versions: Vec<_> = versions.collect();
         versions.sort_by(|(_, a), (_, b)| version::compare(&a.name, &b.name));
-        let kinds = versions.into_iter().map(|(at, _)| Kind { definition: definition.clone(), at });
-        kinds.map(|kind| self.entry(kind)).collect()
+        let kinds = versions
+            .into_iter()
+            .map(|(version_index, _)| Kind { definition: definition.clone(), version_index });
+        kinds.map(|kind| self.ensure_entry(kind)).collect()
     }
 
     /// Releases all definitions but the `current` ones. Requests that are under way may still
     /// use any entry, so it follows its definition as long as that has its version.
     pub fn retain<'a>(&mut self, current: impl Iterator<Item = &'a Arc<Definition>>) {
-        let current: HashMap<_, _> = current.map(|now| ((&now.name, &now.uid), now)).collect();
-        for (_, custom) in self.known.values() {
+        let current: HashMap<_, _> = current.map(|crd| ((&crd.name, &crd.uid), crd)).collect();
+        for (_, custom) in self.by_key.values() {
             let kind = custom.kind();
-            let before = kind.definition();
+            let old_crd = kind.definition();
             let version = kind.version();
-            let now = current.get(&(&before.name, &before.uid)).copied();
-            if before.is_outline() || now.is_some_and(|now| Arc::ptr_eq(now, before)) {
+            let current_crd = current.get(&(&old_crd.name, &old_crd.uid)).copied();
+            if old_crd.is_outline() || current_crd.is_some_and(|crd| Arc::ptr_eq(crd, old_crd)) {
                 continue;
             }
-            let successor = now.and_then(|now| {
-                let at = now.versions.iter().position(|known| known.name == version.name)?;
-                Some(Kind { definition: now.clone(), at })
+            let successor = current_crd.and_then(|crd| {
+                let version_index =
+                    crd.versions.iter().position(|other| other.name == version.name)?;
+                Some(Kind { definition: crd.clone(), version_index })
             });
-            let outline = || Kind { definition: Arc::new(before.outline(version)), at: 0 };
-            custom.replace(successor.unwrap_or_else(outline));
+            let outline =
+                || Kind { definition: Arc::new(old_crd.to_outline(version)), version_index: 0 };
+            custom.set_kind(successor.unwrap_or_else(outline));
         }
     }
 
-    fn entry(&mut self, kind: Kind) -> &'static Resource {
+    fn ensure_entry(&mut self, kind: Kind) -> &'static Resource {
         let definition = &kind.definition;
         let version = kind.version();
         let warning = version.deprecated.then(|| kind.deprecation_warning());
-        let key = Key {
+        let key = EntryKey {
             group: definition.group.clone(),
             version: version.name.clone(),
             names: definition.names.clone(),
             namespaced: definition.namespaced,
-            status: version.subresources.status.is_some(),
+            has_status: version.subresources.status.is_some(),
             scale: version.subresources.scale.clone(),
-            warning,
+            deprecation_warning: warning,
         };
-        if let Some((resource, custom)) = self.known.get(&key) {
-            custom.replace(kind);
+        if let Some((resource, custom)) = self.by_key.get(&key) {
+            custom.set_kind(kind);
             return resource;
         }
-        let custom: &'static Custom = Box::leak(Box::new(Custom::new(kind)));
-        let resource: &'static Resource = Box::leak(Box::new(self.resource(&key, custom)));
-        self.known.insert(key, (resource, custom));
+        let custom: &'static CustomKindBehaviour =
+            Box::leak(Box::new(CustomKindBehaviour::new(kind)));
+        let resource: &'static Resource = Box::leak(Box::new(self.build_resource(&key, custom)));
+        self.by_key.insert(key, (resource, custom));
         resource
     }
 
-    fn resource(&mut self, key: &Key, behaviour: &'static Custom) -> Resource {
-        let group = self.text(&key.group);
-        let version = self.text(&key.version);
-        let kind = self.text(&key.names.kind);
+    fn build_resource(
+        &mut self,
+        key: &EntryKey,
+        behaviour: &'static CustomKindBehaviour,
+    ) -> Resource {
+        let group = self.intern_string(&key.group);
+        let version = self.intern_string(&key.version);
+        let kind = self.intern_string(&key.names.kind);
         let mut subresources = Vec::new();
-        if key.status {
+        if key.has_status {
             subresources.push(status(kind, group, version));
         }
         let scale = key.scale.as_ref().map(|scale| {
             subresources.push(SCALE);
-            let mut pointer = |path: &str| self.text(&path.replace('.', "/"));
+            let mut to_json_pointer = |path: &str| self.intern_string(&path.replace('.', "/"));
             let paths = ScalePaths {
-                spec_replicas: pointer(&scale.spec_replicas_path),
-                status_replicas: pointer(&scale.status_replicas_path),
-                selector: pointer(scale.label_selector_path.as_deref().unwrap_or_default()),
+                spec_replicas: to_json_pointer(&scale.spec_replicas_path),
+                status_replicas: to_json_pointer(&scale.status_replicas_path),
+                selector: to_json_pointer(scale.label_selector_path.as_deref().unwrap_or_default()),
             };
             &*Box::leak(Box::new(paths))
         });
@@ -107,32 +116,35 @@ impl Entries {
             group,
             version,
             kind,
-            plural: self.text(&key.names.plural),
-            singular: self.text(&key.names.singular),
-            list_kind: Some(self.text(&key.names.list_kind)),
-            short_names: self.list(&key.names.short_names),
-            categories: self.list(&key.names.categories),
+            plural: self.intern_string(&key.names.plural),
+            singular: self.intern_string(&key.names.singular),
+            list_kind: Some(self.intern_string(&key.names.list_kind)),
+            short_names: self.intern_list(&key.names.short_names),
+            categories: self.intern_list(&key.names.categories),
             namespaced: key.namespaced,
             subresources: subresources.leak(),
             behaviour,
             scale,
             needs_version: true,
-            deprecated: key.warning.as_deref().map(|warning| self.text(warning)),
+            deprecated: key
+                .deprecation_warning
+                .as_deref()
+                .map(|warning| self.intern_string(warning)),
             ..Resource::BASE
         }
     }
 
-    fn list(&mut self, names: &[String]) -> &'static [&'static str] {
-        let names: Vec<&'static str> = names.iter().map(|name| self.text(name)).collect();
+    fn intern_list(&mut self, names: &[String]) -> &'static [&'static str] {
+        let names: Vec<&'static str> = names.iter().map(|name| self.intern_string(name)).collect();
         names.leak()
     }
 
-    fn text(&mut self, text: &str) -> &'static str {
-        if let Some(known) = self.texts.get(text) {
-            return known;
+    fn intern_string(&mut self, text: &str) -> &'static str {
+        if let Some(interned) = self.interned_strings.get(text) {
+            return interned;
         }
         let leaked: &'static str = text.to_owned().leak();
-        self.texts.insert(text.to_owned(), leaked);
+        self.interned_strings.insert(text.to_owned(), leaked);
         leaked
     }
 }

@@ -99,7 +99,7 @@ impl Format {
             Self::Uuid(version) => is_uuid(text, version),
             Self::Isbn(digits) => is_isbn(text, digits),
             Self::CreditCard => is_credit_card(text),
-            Self::Ssn => groups(text, &[3, 2, 4]),
+            Self::Ssn => is_digit_groups(text, &[3, 2, 4]),
             Self::HexColor => {
                 let digits = text.strip_prefix('#').unwrap_or(text);
                 matches!(digits.len(), 3 | 6) && is_hex(digits)
@@ -156,52 +156,52 @@ fn is_hex(text: &str) -> bool {
 
 /// Whether a text has groups of digits of these lengths, with a hyphen or a blank
 /// between them or nothing.
-fn groups(text: &str, lengths: &[usize]) -> bool {
-    let mut rest = text;
-    for (nth, length) in lengths.iter().enumerate() {
-        if nth > 0 {
-            rest = rest.strip_prefix(['-', ' ']).unwrap_or(rest);
+fn is_digit_groups(text: &str, lengths: &[usize]) -> bool {
+    let mut remaining = text;
+    for (index, length) in lengths.iter().enumerate() {
+        if index > 0 {
+            remaining = remaining.strip_prefix(['-', ' ']).unwrap_or(remaining);
         }
-        let Some((digits, after)) = rest.split_at_checked(*length) else { return false };
+        let Some((digits, after)) = remaining.split_at_checked(*length) else { return false };
         if !digits.bytes().all(|byte| byte.is_ascii_digit()) {
             return false;
         }
-        rest = after;
+        remaining = after;
     }
-    rest.is_empty()
+    remaining.is_empty()
 }
 
 fn is_email(text: &str) -> bool {
     let Some((local, domain)) = text.rsplit_once('@') else { return false };
-    let atom = |c: char| c.is_alphanumeric() || "!#$%&'*+-/=?^_`{|}~.".contains(c);
+    let is_allowed = |c: char| c.is_alphanumeric() || "!#$%&'*+-/=?^_`{|}~.".contains(c);
     !local.is_empty()
         && !local.starts_with('.')
         && !local.ends_with('.')
         && !local.contains("..")
-        && local.chars().all(atom)
+        && local.chars().all(is_allowed)
         && !domain.is_empty()
-        && domain.split('.').all(|part| !part.is_empty() && part.chars().all(atom))
+        && domain.split('.').all(|part| !part.is_empty() && part.chars().all(is_allowed))
 }
 
 fn is_hostname(text: &str) -> bool {
     let name = text.strip_suffix('.').unwrap_or(text);
-    let label = |label: &str| {
-        !label.is_empty()
-            && label.len() <= 63
-            && !label.starts_with('-')
-            && !label.ends_with('-')
-            && label.chars().all(|c| c.is_alphanumeric() || c == '-')
+    let is_label = |is_label: &str| {
+        !is_label.is_empty()
+            && is_label.len() <= 63
+            && !is_label.starts_with('-')
+            && !is_label.ends_with('-')
+            && is_label.chars().all(|c| c.is_alphanumeric() || c == '-')
     };
-    name.len() <= 253 && name.split('.').all(label)
+    name.len() <= 253 && name.split('.').all(is_label)
 }
 
 fn is_mac(text: &str) -> bool {
-    let of = |separator: char, width: usize| {
+    let has_groups = |separator: char, width: usize| {
         let parts: Vec<&str> = text.split(separator).collect();
         matches!(parts.len() * width, 12 | 16 | 40)
             && parts.iter().all(|part| part.len() == width && is_hex(part))
     };
-    of(':', 2) || of('-', 2) || of('.', 4)
+    has_groups(':', 2) || has_groups('-', 2) || has_groups('.', 4)
 }
 
 fn is_uuid(text: &str, version: Option<char>) -> bool {
@@ -218,17 +218,19 @@ fn is_uuid(text: &str, version: Option<char>) -> bool {
 }
 
 fn is_isbn(text: &str, digits: Option<usize>) -> bool {
-    let plain: Vec<u8> = text.bytes().filter(|byte| !matches!(byte, b'-' | b' ')).collect();
-    let value = |byte: u8| byte.is_ascii_digit().then(|| u32::from(byte - b'0'));
-    if digits.is_some_and(|digits| digits != plain.len()) {
+    let characters: Vec<u8> = text.bytes().filter(|byte| !matches!(byte, b'-' | b' ')).collect();
+    let digit_value = |byte: u8| byte.is_ascii_digit().then(|| u32::from(byte - b'0'));
+    if digits.is_some_and(|digits| digits != characters.len()) {
         return false;
     }
     let mut sum = 0;
-    match plain.len() {
+    match characters.len() {
         10 => {
-            for (at, byte) in plain.iter().enumerate() {
-                let weight = 10 - at as u32;
-                let Some(digit) = value(*byte).or((at == 9 && *byte == b'X').then_some(10)) else {
+            for (index, byte) in characters.iter().enumerate() {
+                let weight = 10 - index as u32;
+                let Some(digit) =
+                    digit_value(*byte).or((index == 9 && *byte == b'X').then_some(10))
+                else {
                     return false;
                 };
                 sum += weight * digit;
@@ -236,9 +238,9 @@ fn is_isbn(text: &str, digits: Option<usize>) -> bool {
             sum % 11 == 0
         }
         13 => {
-            for (at, byte) in plain.iter().enumerate() {
-                let Some(digit) = value(*byte) else { return false };
-                sum += if at % 2 == 0 { digit } else { 3 * digit };
+            for (index, byte) in characters.iter().enumerate() {
+                let Some(digit) = digit_value(*byte) else { return false };
+                sum += if index % 2 == 0 { digit } else { 3 * digit };
             }
             sum % 10 == 0
         }
@@ -249,15 +251,15 @@ fn is_isbn(text: &str, digits: Option<usize>) -> bool {
 /// The Luhn check over 13 to 19 digits.
 fn is_credit_card(text: &str) -> bool {
     let digits: Vec<u32> = text.chars().filter_map(|c| c.to_digit(10)).collect();
-    let others = text.chars().filter(|c| !c.is_ascii_digit());
+    let separators = text.chars().filter(|c| !c.is_ascii_digit());
     let sum: u32 = (digits.iter().rev().enumerate())
-        .map(|(at, digit)| match at % 2 {
+        .map(|(index, digit)| match index % 2 {
             0 => *digit,
             _ => (digit * 2) / 10 + (digit * 2) % 10,
         })
         .sum();
     (13..=19).contains(&digits.len())
-        && others.into_iter().all(|c| "- ".contains(c))
+        && separators.into_iter().all(|c| "- ".contains(c))
         && sum.is_multiple_of(10)
 }
 
@@ -300,20 +302,21 @@ fn is_duration(text: &str) -> bool {
     if text == "0" {
         return true;
     }
-    let mut rest = text;
-    while !rest.is_empty() {
-        let number = rest.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(rest.len());
-        if number == 0 || rest[..number].parse::<f64>().is_err() {
+    let mut remaining = text;
+    while !remaining.is_empty() {
+        let number_length =
+            remaining.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(remaining.len());
+        if number_length == 0 || remaining[..number_length].parse::<f64>().is_err() {
             return false;
         }
-        let after = rest[number..].trim_start();
-        let unit = after.find(|c: char| !c.is_alphabetic()).unwrap_or(after.len());
-        let name = &after[..unit];
-        let single = if name.len() > 2 { name.strip_suffix('s').unwrap_or(name) } else { name };
-        if !UNITS.contains(&name) && !UNITS.contains(&single) {
+        let after = remaining[number_length..].trim_start();
+        let unit_length = after.find(|c: char| !c.is_alphabetic()).unwrap_or(after.len());
+        let unit = &after[..unit_length];
+        let singular = if unit.len() > 2 { unit.strip_suffix('s').unwrap_or(unit) } else { unit };
+        if !UNITS.contains(&unit) && !UNITS.contains(&singular) {
             return false;
         }
-        rest = after[unit..].trim_start();
+        remaining = after[unit_length..].trim_start();
     }
     !text.is_empty()
 }
@@ -361,12 +364,12 @@ mod tests {
                 &["2026-01-31", "now"],
             ),
         ];
-        for (name, right, wrong) in cases {
+        for (name, valid, invalid) in cases {
             let format = Format::named(name).unwrap();
-            for text in *right {
+            for text in *valid {
                 assert!(format.accepts(text), "{name} {text}");
             }
-            for text in *wrong {
+            for text in *invalid {
                 assert!(!format.accepts(text), "{name} {text}");
             }
         }

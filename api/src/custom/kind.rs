@@ -12,9 +12,9 @@ use super::prune::prune;
 use super::schema::Schema;
 use super::{default, embedded, validate};
 use crate::catalogue::prepare::{self, InitialStatus, Rules};
-use crate::catalogue::typed::{create_meta, update_meta};
+use crate::catalogue::typed::{validate_metadata_only, validate_metadata_update};
 use crate::catalogue::{Behaviour, Column, FieldError, FieldReason, Part, version};
-use crate::jsonpath::Row;
+use crate::jsonpath::RowEvaluator;
 use crate::managed::FieldTypes;
 use crate::shape::Struct;
 use crate::table;
@@ -23,7 +23,7 @@ use crate::table;
 #[derive(Debug, Clone)]
 pub struct Kind {
     pub(super) definition: Arc<Definition>,
-    pub(super) at: usize,
+    pub(super) version_index: usize,
 }
 
 impl Kind {
@@ -34,7 +34,7 @@ impl Kind {
 
     /// This version.
     pub fn version(&self) -> &Version {
-        &self.definition.versions[self.at]
+        &self.definition.versions[self.version_index]
     }
 
     /// The schema of this version.
@@ -55,12 +55,13 @@ impl Kind {
         let text = std::str::from_utf8(head).unwrap_or_else(|error| {
             std::str::from_utf8(&head[..error.valid_up_to()]).unwrap_or_default()
         });
-        let field = |name: &str| {
-            let (_, rest) = text.split_once(name)?;
-            rest.split('"').next()
+        let string_after = |prefix: &str| {
+            let (_, after_prefix) = text.split_once(prefix)?;
+            after_prefix.split('"').next()
         };
-        let version = field("\"apiVersion\":\"").and_then(|full| full.rsplit('/').next());
-        let revision = field("\"resourceVersion\":\"").and_then(|text| text.parse::<u64>().ok());
+        let version = string_after("\"apiVersion\":\"").and_then(|full| full.rsplit('/').next());
+        let revision =
+            string_after("\"resourceVersion\":\"").and_then(|text| text.parse::<u64>().ok());
         version == Some(&*self.version().name)
             && revision.is_none_or(|revision| revision > self.definition.revision)
     }
@@ -68,10 +69,10 @@ impl Kind {
     /// Sets the defaults of a stored object that were added after it was written.
     pub fn default_stored(&self, object: &mut Value) {
         if !self.definition.preserves_unknown {
-            let stored =
+            let stored_version =
                 crate::meta::gvk(object).and_then(|gvk| self.definition.version(gvk.version));
-            if let Some(stored) = stored {
-                default::default(object, self.definition.schema(stored));
+            if let Some(stored_version) = stored_version {
+                default::default(object, self.definition.schema(stored_version));
             }
         }
     }
@@ -80,13 +81,13 @@ impl Kind {
     /// missing field there, so validation refuses it unless admission replaces it.
     pub fn default_applied(&self, object: &mut Value) {
         if !self.definition.preserves_unknown {
-            default::default_applied(object, self.schema());
+            default::default_after_apply(object, self.schema());
         }
     }
 
     /// Gives an object this version, and removes fields that it does not have.
     pub fn take_version(&self, object: &mut Value) {
-        self.rename(object, self.version());
+        self.convert_without_webhook(object, self.version());
     }
 
     /// `GROUP/VERSION` of stored objects.
@@ -101,28 +102,31 @@ impl Kind {
             return Cow::Borrowed(object);
         }
         let mut object = object.clone();
-        self.rename(&mut object, storage);
+        self.convert_without_webhook(&mut object, storage);
         Cow::Owned(object)
     }
 
     /// The definition's own warning, or one that names the best newer version.
     pub(super) fn deprecation_warning(&self) -> String {
         let Definition { group, names, versions, .. } = &*self.definition;
-        let own = self.version();
+        let this_version = self.version();
         let usable = versions.iter().filter(|other| other.served && !other.deprecated);
-        let newer = usable.filter(|other| version::compare(&other.name, &own.name).is_lt());
+        let newer =
+            usable.filter(|other| version::compare(&other.name, &this_version.name).is_lt());
         let best = newer.min_by(|a, b| version::compare(&a.name, &b.name));
-        let named = |version: &Version| format!("{group}/{} {}", version.name, names.kind);
-        match (&own.deprecation_warning, best) {
+        let describe = |version: &Version| format!("{group}/{} {}", version.name, names.kind);
+        match (&this_version.deprecation_warning, best) {
             (Some(warning), _) => warning.clone(),
-            (None, Some(best)) => format!("{} is deprecated; use {}", named(own), named(best)),
-            (None, None) => format!("{} is deprecated", named(own)),
+            (None, Some(best)) => {
+                format!("{} is deprecated; use {}", describe(this_version), describe(best))
+            }
+            (None, None) => format!("{} is deprecated", describe(this_version)),
         }
     }
 
     /// Converts an object to another version by the strategy `None`: only the version
     /// changes, and fields that it does not have are removed.
-    fn rename(&self, object: &mut Value, to: &Version) {
+    fn convert_without_webhook(&self, object: &mut Value, to: &Version) {
         if let Value::Object(map) = object {
             let version = format!("{}/{}", self.definition.group, to.name);
             map.insert("apiVersion".to_owned(), version.into());
@@ -134,16 +138,16 @@ impl Kind {
 }
 
 /// Behaviour of a custom kind, by its current definition.
-pub(super) struct Custom {
+pub(super) struct CustomKindBehaviour {
     kind: RwLock<Kind>,
 }
 
-impl Custom {
+impl CustomKindBehaviour {
     pub(super) fn new(kind: Kind) -> Self {
         Self { kind: RwLock::new(kind) }
     }
 
-    pub(super) fn replace(&self, kind: Kind) {
+    pub(super) fn set_kind(&self, kind: Kind) {
         *self.kind.write() = kind;
     }
 
@@ -151,22 +155,27 @@ impl Custom {
         self.kind.read().clone()
     }
 
-    fn rules(kind: &Kind) -> Rules {
+    fn prepare_rules(kind: &Kind) -> Rules {
         let status = kind.version().subresources.status.is_some();
         let initial_status = if status { InitialStatus::Absent } else { InitialStatus::Given };
         Rules { status, initial_status, ..Rules::GENERATION }
     }
 }
 
-impl Behaviour for Custom {
+impl Behaviour for CustomKindBehaviour {
     fn normalize(&self, object: &mut Value) -> Result<Vec<String>, String> {
         let kind = self.kind();
         let Value::Object(map) = object else { return Err("it is not an object".into()) };
-        let mut unknown = embedded::metadata(map, "")?;
+        let mut unknown = embedded::normalize_metadata(map, "")?;
         if !kind.definition.preserves_unknown {
             unknown.extend(prune(object, kind.schema()));
             if kind.schema().any(&|schema| schema.embedded) {
-                embedded::normalize(object, kind.schema(), &mut String::new(), &mut unknown)?;
+                embedded::normalize_resources(
+                    object,
+                    kind.schema(),
+                    &mut String::new(),
+                    &mut unknown,
+                )?;
             }
         }
         Ok(unknown)
@@ -180,48 +189,50 @@ impl Behaviour for Custom {
     }
 
     fn prepare_create(&self, object: &mut Value) {
-        prepare::create(object, &Self::rules(&self.kind()));
+        prepare::create(object, &Self::prepare_rules(&self.kind()));
     }
 
     fn prepare_update(&self, object: &mut Value, old: &Value, part: Part) {
         let kind = self.kind();
-        let rules = Self::rules(&kind);
+        let rules = Self::prepare_rules(&kind);
         prepare::update(object, old, part, &rules, None);
-        if let (Part::Status, Value::Object(map), Some(before)) =
+        if let (Part::Status, Value::Object(map), Some(old_metadata)) =
             (part, &mut *object, old.get("metadata"))
         {
             // As upstream, the status of a custom resource is written alone.
-            map.insert("metadata".into(), before.clone());
+            map.insert("metadata".into(), old_metadata.clone());
         }
         // Without a subresource the status is a field like any other.
         if !rules.status && part == Part::Main && object.get("status") != old.get("status") {
-            let before = old.pointer("/metadata/generation").and_then(Value::as_i64).unwrap_or(0);
+            let old_generation =
+                old.pointer("/metadata/generation").and_then(Value::as_i64).unwrap_or(0);
             if let Value::Object(map) = object {
-                crate::meta::metadata_mut(map).insert("generation".into(), json!(before + 1));
+                crate::meta::metadata_mut(map)
+                    .insert("generation".into(), json!(old_generation + 1));
             }
         }
     }
 
     fn restrict(&self, config: &mut Value, part: Part) {
-        prepare::restrict(config, part, &Self::rules(&self.kind()));
+        prepare::restrict(config, part, &Self::prepare_rules(&self.kind()));
     }
 
     fn validate_create(&self, object: &Value) -> Vec<FieldError> {
         let kind = self.kind();
-        let mut errors = create_meta(object);
-        errors.extend(check_served(&kind));
-        errors.extend(check_scale(&kind, object));
+        let mut errors = validate_metadata_only(object);
+        errors.extend(check_version_still_served(&kind));
+        errors.extend(check_scale_replicas(&kind, object));
         errors.extend(validate::validate(object, None, kind.schema(), ""));
-        errors.extend(embedded::validate(object, None, kind.schema()));
+        errors.extend(embedded::validate_resources(object, None, kind.schema()));
         errors.extend(validate::duplicates(object, kind.schema(), ""));
-        check_rules(&kind, object, None, &mut errors);
+        check_cel_rules(&kind, object, None, &mut errors);
         errors
     }
 
     fn validate_update(&self, object: &Value, old: &Value, part: Part) -> Vec<FieldError> {
         let kind = self.kind();
-        let mut errors = update_meta(object, old);
-        errors.extend(check_served(&kind));
+        let mut errors = validate_metadata_update(object, old);
+        errors.extend(check_version_still_served(&kind));
         let schema = kind.schema();
         if part == Part::Status {
             // Only the status counts; the rest may break a schema that became stricter.
@@ -231,38 +242,38 @@ impl Behaviour for Custom {
                 errors.extend(validate::duplicates(status, schema, "status"));
             }
         } else {
-            errors.extend(check_scale(&kind, object));
+            errors.extend(check_scale_replicas(&kind, object));
             errors.extend(validate::validate(object, Some(old), schema, ""));
-            errors.extend(embedded::validate(object, Some(old), schema));
+            errors.extend(embedded::validate_resources(object, Some(old), schema));
             if validate::duplicates(old, schema, "").is_empty() {
                 errors.extend(validate::duplicates(object, schema, ""));
             }
         }
-        check_rules(&kind, object, Some(old), &mut errors);
+        check_cel_rules(&kind, object, Some(old), &mut errors);
         errors
     }
 
     fn columns(&self) -> Vec<Column> {
         let kind = self.kind();
-        let own = &kind.version().additional_printer_columns;
+        let printer_columns = &kind.version().additional_printer_columns;
         let mut columns = vec![table::NAME];
-        columns.extend(own.iter().map(|column| {
+        columns.extend(printer_columns.iter().map(|column| {
+            let description = match column.description.as_str() {
+                "" => {
+                    "Custom resource definition column (in JSONPath format): ".to_owned()
+                        + &column.json_path
+                }
+                text => text.to_owned(),
+            };
             Column {
                 name: column.name.clone().into(),
                 r#type: column.r#type.clone().into(),
                 format: column.format.clone().into(),
                 priority: column.priority,
-                description: match column.description.as_str() {
-                    "" => {
-                        "Custom resource definition column (in JSONPath format): ".to_owned()
-                            + &column.json_path
-                    }
-                    text => text.to_owned(),
-                }
-                .into(),
+                description: description.into(),
             }
         }));
-        if own.is_empty() {
+        if printer_columns.is_empty() {
             columns.push(table::AGE);
         }
         columns
@@ -270,11 +281,13 @@ impl Behaviour for Custom {
 
     fn row(&self, object: &Value, now: jiff::Timestamp) -> Vec<Value> {
         let kind = self.kind();
-        let own = &kind.version().additional_printer_columns;
+        let printer_columns = &kind.version().additional_printer_columns;
         let mut cells = vec![table::name(object)];
-        let mut row = Row::of(object);
-        cells.extend(own.iter().map(|column| cell(column, &mut row, now)));
-        if own.is_empty() {
+        let mut row = RowEvaluator::for_object(object);
+        cells.extend(
+            printer_columns.iter().map(|column| printer_column_cell(column, &mut row, now)),
+        );
+        if printer_columns.is_empty() {
             cells.push(table::age(object, now));
         }
         cells
@@ -283,11 +296,12 @@ impl Behaviour for Custom {
     fn selectable(&self, object: &Value, field: &str) -> Option<String> {
         let kind = self.kind();
         let fields = &kind.version().selectable_fields;
-        let found = fields.iter().find(|known| known.json_path.trim_start_matches('.') == field)?;
-        let path = found.json_path.split('.').filter(|name| !name.is_empty());
+        let selectable =
+            fields.iter().find(|candidate| candidate.json_path.trim_start_matches('.') == field)?;
+        let path = selectable.json_path.split('.').filter(|name| !name.is_empty());
         Some(match path.into_iter().try_fold(object, |value, name| value.get(name)) {
             None | Some(Value::Null) => String::new(),
-            Some(value) => show(value),
+            Some(value) => to_unquoted_string(value),
         })
     }
 
@@ -304,12 +318,12 @@ impl Behaviour for Custom {
     }
 
     fn schema(&self) -> Value {
-        super::openapi::schema(&self.kind())
+        super::openapi::schema_of_kind(&self.kind())
     }
 }
 
 /// Refuses a write that has outlived its kind, and with it the schema.
-fn check_served(kind: &Kind) -> Option<FieldError> {
+fn check_version_still_served(kind: &Kind) -> Option<FieldError> {
     kind.definition.is_outline().then(|| FieldError {
         field: "apiVersion".to_owned(),
         reason: FieldReason::Invalid,
@@ -319,9 +333,9 @@ fn check_served(kind: &Kind) -> Option<FieldError> {
 }
 
 /// Checks the validation rules. They rely on values of the right type and size.
-fn check_rules(kind: &Kind, object: &Value, old: Option<&Value>, errors: &mut Vec<FieldError>) {
+fn check_cel_rules(kind: &Kind, object: &Value, old: Option<&Value>, errors: &mut Vec<FieldError>) {
     let Some(rules) = kind.definition.rules(kind.version()) else { return };
-    let blocks = |error: &FieldError| {
+    let prevents_rules = |error: &FieldError| {
         matches!(
             error.reason,
             FieldReason::Required
@@ -331,7 +345,7 @@ fn check_rules(kind: &Kind, object: &Value, old: Option<&Value>, errors: &mut Ve
                 | FieldReason::TypeInvalid
         )
     };
-    if errors.iter().any(blocks) {
+    if errors.iter().any(prevents_rules) {
         errors.push(FieldError {
             field: "<nil>".to_owned(),
             reason: FieldReason::Invalid,
@@ -344,7 +358,7 @@ fn check_rules(kind: &Kind, object: &Value, old: Option<&Value>, errors: &mut Ve
 }
 
 /// Checks the number behind `scale`.
-fn check_scale(kind: &Kind, object: &Value) -> Vec<FieldError> {
+fn check_scale_replicas(kind: &Kind, object: &Value) -> Vec<FieldError> {
     let Some(scale) = &kind.version().subresources.scale else { return Vec::new() };
     let path = scale.spec_replicas_path.trim_start_matches('.');
     let value = path.split('.').try_fold(object, |value, name| value.get(name));
@@ -365,20 +379,24 @@ fn check_scale(kind: &Kind, object: &Value) -> Vec<FieldError> {
 }
 
 /// A cell of a printer column. Values of another type than the column's are left out.
-fn cell(column: &PrinterColumn, row: &mut Row<'_>, now: jiff::Timestamp) -> Value {
-    let found = row.first(&column.json_path).filter(|value| !value.is_null());
+fn printer_column_cell(
+    column: &PrinterColumn,
+    row: &mut RowEvaluator<'_>,
+    now: jiff::Timestamp,
+) -> Value {
+    let found = row.first_value(&column.json_path).filter(|value| !value.is_null());
     let Some(first) = found else { return Value::Null };
     match column.r#type.as_str() {
-        "string" => json!(show(first)),
+        "string" => json!(to_unquoted_string(first)),
         "integer" => first.as_i64().or_else(|| first.as_f64().map(|n| n as i64)).into(),
         "number" => first.as_f64().into(),
         "boolean" => first.as_bool().into(),
-        "date" => table::since(first, now).into(),
+        "date" => table::format_time_since(first, now).into(),
         _ => Value::Null,
     }
 }
 
-fn show(value: &Value) -> String {
+fn to_unquoted_string(value: &Value) -> String {
     match value {
         Value::String(text) => text.clone(),
         other => other.to_string(),

@@ -15,14 +15,14 @@ static COMMON_FIELDS: LazyLock<[(&str, Value); 3]> = LazyLock::new(|| {
 
 /// The schema of a kind with the fields that every object has, in the form of the
 /// generated schemas of built-in kinds.
-pub(super) fn schema(kind: &Kind) -> Value {
+pub(super) fn schema_of_kind(kind: &Kind) -> Value {
     let definition = kind.definition();
     let mut schema = match definition.raw_schema(&kind.version().name) {
         Some(schema @ Value::Object(_)) => schema,
         _ => json!({"type": "object", "x-kubernetes-preserve-unknown-fields": true}),
     };
-    add_metadata(&mut schema);
-    embed(&mut schema);
+    add_common_fields(&mut schema);
+    add_common_fields_to_embedded(&mut schema);
     let selectable = &kind.version().selectable_fields;
     if !selectable.is_empty() {
         let paths = selectable.iter().map(|field| field.json_path.trim_start_matches('.'));
@@ -37,13 +37,13 @@ pub(super) fn schema(kind: &Kind) -> Value {
 
 /// The name of a kind's schema, with the group turned around: `example.stable.v1.CronTab`
 /// of `stable.example`.
-pub(crate) fn name(group: &str, version: &str, kind: &str) -> String {
+pub(crate) fn schema_name(group: &str, version: &str, kind: &str) -> String {
     let mut parts: Vec<&str> = group.split('.').rev().collect();
     parts.extend([version, kind]);
     parts.join(".")
 }
 
-fn add_metadata(schema: &mut Value) {
+fn add_common_fields(schema: &mut Value) {
     let Value::Object(schema) = schema else { return };
     let properties = schema.entry("properties").or_insert_with(|| json!({}));
     if !properties.is_object() {
@@ -55,28 +55,30 @@ fn add_metadata(schema: &mut Value) {
 }
 
 /// Adds metadata to the schemas of embedded objects.
-fn embed(schema: &mut Value) {
+fn add_common_fields_to_embedded(schema: &mut Value) {
     let Value::Object(map) = schema else { return };
-    nested::each_child(map, embed);
+    nested::for_each_child_schema(map, add_common_fields_to_embedded);
     if map.get("x-kubernetes-embedded-resource") == Some(&Value::Bool(true)) {
-        add_metadata(schema);
+        add_common_fields(schema);
     }
 }
 
 /// Reduces a schema to OpenAPI version 2. Where that cannot express a value, the schema
 /// allows everything: old clients refuse objects by it.
-pub(crate) fn simplify(schema: &mut Value) {
+pub(crate) fn convert_to_v2(schema: &mut Value) {
     if schema["x-kubernetes-preserve-unknown-fields"] == true {
         *schema = json!({"type": "object"});
     }
-    simplify_field(schema);
+    convert_field_to_v2(schema);
 }
 
-fn simplify_field(schema: &mut Value) {
+fn convert_field_to_v2(schema: &mut Value) {
     let Value::Object(map) = schema else { return };
     let is_set = |map: &Map<String, Value>, name: &str| map.get(name) == Some(&Value::Bool(true));
-    let open = is_set(map, "x-kubernetes-preserve-unknown-fields") || is_set(map, "nullable");
-    if open || is_set(map, "x-kubernetes-int-or-string") {
+    let is_inexpressible = is_set(map, "x-kubernetes-preserve-unknown-fields")
+        || is_set(map, "nullable")
+        || is_set(map, "x-kubernetes-int-or-string");
+    if is_inexpressible {
         for name in ["type", "items", "properties", "additionalProperties"] {
             map.remove(name);
         }
@@ -84,5 +86,5 @@ fn simplify_field(schema: &mut Value) {
     for name in ["nullable", "default", "allOf", "anyOf", "oneOf", "not"] {
         map.remove(name);
     }
-    nested::each_child(map, simplify_field);
+    nested::for_each_child_schema(map, convert_field_to_v2);
 }

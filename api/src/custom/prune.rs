@@ -8,77 +8,88 @@ use super::schema::Schema;
 pub(super) const MAX_REPORTED: usize = 100;
 
 /// Fields of a whole object that belong to no schema.
-pub(super) const META: [&str; 3] = ["apiVersion", "kind", "metadata"];
+pub(super) const COMMON_FIELD_NAMES: [&str; 3] = ["apiVersion", "kind", "metadata"];
 
 /// Removes the unknown fields of a custom resource. Returns the paths of the first
 /// hundred in the form `spec.list[0].name`.
 pub fn prune(object: &mut Value, schema: &Schema) -> Vec<String> {
-    let mut pruner = Pruner { path: String::new(), unknown: Vec::new() };
-    pruner.value(object, Some(schema), true, false);
-    pruner.unknown
+    let mut pruner = Pruner { path: String::new(), removed_paths: Vec::new() };
+    pruner.prune_value(object, Some(schema), true, false);
+    pruner.removed_paths
 }
 
 /// As [`prune`], for a value inside an object.
-pub(super) fn prune_part(value: &mut Value, schema: &Schema) -> Vec<String> {
-    let mut pruner = Pruner { path: String::new(), unknown: Vec::new() };
-    pruner.value(value, Some(schema), schema.embedded, false);
-    pruner.unknown
+pub(super) fn prune_nested_value(value: &mut Value, schema: &Schema) -> Vec<String> {
+    let mut pruner = Pruner { path: String::new(), removed_paths: Vec::new() };
+    pruner.prune_value(value, Some(schema), schema.embedded, false);
+    pruner.removed_paths
 }
 
 struct Pruner {
     path: String,
-    unknown: Vec<String>,
+    removed_paths: Vec<String>,
 }
 
 impl Pruner {
-    /// Prunes a value. `whole` tells whether it is an object with metadata of its own, and
-    /// `keeps` whether it is in a list that preserves unknown fields.
-    fn value(&mut self, value: &mut Value, schema: Option<&Schema>, whole: bool, keeps: bool) {
-        let keeps = keeps || schema.is_some_and(|schema| schema.preserves_unknown);
+    /// Prunes a value. `is_resource` tells whether it is an object with metadata of its own, and
+    /// `keeps_unknown` whether it is in a list that preserves unknown fields.
+    fn prune_value(
+        &mut self,
+        value: &mut Value,
+        schema: Option<&Schema>,
+        is_resource: bool,
+        keeps_unknown: bool,
+    ) {
+        let keeps_unknown = keeps_unknown || schema.is_some_and(|schema| schema.preserves_unknown);
         match value {
-            Value::Object(map) => self.object(map, schema, whole, keeps),
+            Value::Object(map) => self.prune_object(map, schema, is_resource, keeps_unknown),
             Value::Array(items) => {
-                let item = schema.and_then(|schema| schema.items.as_deref());
-                let length = self.path.len();
-                for (at, value) in items.iter_mut().enumerate() {
-                    self.path.push_str(&format!("[{at}]"));
-                    self.value(value, item, item.is_some_and(|item| item.embedded), keeps);
-                    self.path.truncate(length);
+                let item_schema = schema.and_then(|schema| schema.items.as_deref());
+                let path_length = self.path.len();
+                for (index, value) in items.iter_mut().enumerate() {
+                    self.path.push_str(&format!("[{index}]"));
+                    self.prune_value(
+                        value,
+                        item_schema,
+                        item_schema.is_some_and(|item| item.embedded),
+                        keeps_unknown,
+                    );
+                    self.path.truncate(path_length);
                 }
             }
             _ => {}
         }
     }
 
-    fn object(
+    fn prune_object(
         &mut self,
         map: &mut Map<String, Value>,
         schema: Option<&Schema>,
-        whole: bool,
-        keeps: bool,
+        is_resource: bool,
+        keeps_unknown: bool,
     ) {
-        let length = self.path.len();
+        let path_length = self.path.len();
         map.retain(|name, value| {
-            if whole && META.contains(&name.as_str()) {
+            if is_resource && COMMON_FIELD_NAMES.contains(&name.as_str()) {
                 return true;
             }
-            if length > 0 {
+            if path_length > 0 {
                 self.path.push('.');
             }
             self.path.push_str(name);
-            let known = schema.and_then(|schema| schema.field(name));
-            let kept = match known {
+            let field_schema = schema.and_then(|schema| schema.field(name));
+            let is_kept = match field_schema {
                 Some(field) => {
-                    self.value(value, Some(field), field.embedded, false);
+                    self.prune_value(value, Some(field), field.embedded, false);
                     true
                 }
-                None => keeps,
+                None => keeps_unknown,
             };
-            if !kept && self.unknown.len() < MAX_REPORTED {
-                self.unknown.push(self.path.clone());
+            if !is_kept && self.removed_paths.len() < MAX_REPORTED {
+                self.removed_paths.push(self.path.clone());
             }
-            self.path.truncate(length);
-            kept
+            self.path.truncate(path_length);
+            is_kept
         });
     }
 }
@@ -122,7 +133,7 @@ mod tests {
             "spec.template.spec",
         ];
         assert_eq!(unknown, expected);
-        let left = json!({
+        let pruned = json!({
             "apiVersion": "v1", "kind": "K", "metadata": {"name": "n"},
             "spec": {
                 "size": 1, "list": [{"a": "x"}, {"a": "x"}], "map": {"k": {"b": "x"}},
@@ -130,9 +141,9 @@ mod tests {
                 "template": {"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "m"}, "data": {"k": "v"}},
             },
         });
-        assert_eq!(object, left);
+        assert_eq!(object, pruned);
         assert_eq!(prune(&mut object, &schema), Vec::<String>::new());
-        assert_eq!(object, left, "pruning is idempotent");
+        assert_eq!(object, pruned, "pruning is idempotent");
     }
 
     #[test]

@@ -127,7 +127,8 @@ impl Schema {
     pub fn read(schema: &Value) -> Self {
         let flag = |name: &str| schema.get(name).and_then(Value::as_bool).unwrap_or(false);
         let text = |name: &str| schema.get(name).and_then(Value::as_str).unwrap_or_default();
-        let one = |name: &str| schema.get(name).filter(|one| one.is_object()).map(Self::read);
+        let child_schema =
+            |name: &str| schema.get(name).filter(|child| child.is_object()).map(Self::read);
         let kind = match text("type") {
             _ if flag("x-kubernetes-int-or-string") => Type::IntOrString,
             "object" => Type::Object,
@@ -152,7 +153,7 @@ impl Schema {
         };
         let list = match text("x-kubernetes-list-type") {
             "set" => ListType::Set,
-            "map" => ListType::Map(texts(schema, "x-kubernetes-list-map-keys")),
+            "map" => ListType::Map(string_list_field(schema, "x-kubernetes-list-map-keys")),
             _ => ListType::Atomic,
         };
         Self {
@@ -164,16 +165,17 @@ impl Schema {
             list,
             properties: properties.into(),
             additional: additional.map(Box::new),
-            items: one("items").map(Box::new),
+            items: child_schema("items").map(Box::new),
             default: schema.get("default").filter(|value| !value.is_null()).cloned().map(Box::new),
-            limits: schema.as_object().and_then(Limits::read).map(Box::new),
+            limits: schema.as_object().and_then(Limits::from_schema).map(Box::new),
         }
     }
 
     /// The schema of a known field.
     pub fn property(&self, name: &str) -> Option<&Schema> {
-        let at = self.properties.binary_search_by(|(known, _)| (**known).cmp(name)).ok()?;
-        Some(&self.properties[at].1)
+        let index =
+            self.properties.binary_search_by(|(declared, _)| (**declared).cmp(name)).ok()?;
+        Some(&self.properties[index].1)
     }
 
     /// The schema of an object's field: of the known one, or that of a map's values.
@@ -182,18 +184,18 @@ impl Schema {
     }
 
     /// Whether this schema or one below it has a property.
-    pub fn any(&self, has: &impl Fn(&Schema) -> bool) -> bool {
-        has(self)
-            || self.properties.iter().any(|(_, schema)| schema.any(has))
-            || self.additional.as_ref().is_some_and(|schema| schema.any(has))
-            || self.items.as_ref().is_some_and(|schema| schema.any(has))
+    pub fn any(&self, predicate: &impl Fn(&Schema) -> bool) -> bool {
+        predicate(self)
+            || self.properties.iter().any(|(_, schema)| schema.any(predicate))
+            || self.additional.as_ref().is_some_and(|schema| schema.any(predicate))
+            || self.items.as_ref().is_some_and(|schema| schema.any(predicate))
     }
 }
 
 impl Limits {
     /// Reads the limits of a schema; `None` if it has none.
-    fn read(schema: &Map<String, Value>) -> Option<Self> {
-        const NAMES: [&str; 17] = [
+    fn from_schema(schema: &Map<String, Value>) -> Option<Self> {
+        const LIMIT_KEYWORDS: [&str; 17] = [
             "format",
             "maximum",
             "minimum",
@@ -212,7 +214,7 @@ impl Limits {
             "oneOf",
             "not",
         ];
-        if !NAMES.iter().any(|name| schema.contains_key(*name)) {
+        if !LIMIT_KEYWORDS.iter().any(|name| schema.contains_key(*name)) {
             return None;
         }
         let count = |name: &str| schema.get(name).and_then(Value::as_u64);
@@ -221,7 +223,7 @@ impl Limits {
             schema.get(name).and_then(Value::as_f64).map(|at| Bound { at, exclusive })
         };
         let text = |name: &str| schema.get(name).and_then(Value::as_str);
-        let all = |name: &str| {
+        let schema_list = |name: &str| {
             let list = schema.get(name).and_then(Value::as_array);
             list.into_iter().flatten().map(Schema::read).collect()
         };
@@ -238,21 +240,21 @@ impl Limits {
             min_items: count("minItems"),
             max_properties: count("maxProperties"),
             min_properties: count("minProperties"),
-            required: texts_of(schema.get("required")),
+            required: to_string_list(schema.get("required")),
             values: values.into_iter().flatten().cloned().collect(),
-            all_of: all("allOf"),
-            any_of: all("anyOf"),
-            one_of: all("oneOf"),
+            all_of: schema_list("allOf"),
+            any_of: schema_list("anyOf"),
+            one_of: schema_list("oneOf"),
             not: schema.get("not").filter(|not| not.is_object()).map(Schema::read),
         })
     }
 }
 
-fn texts(schema: &Value, name: &str) -> Box<[Box<str>]> {
-    texts_of(schema.get(name))
+fn string_list_field(schema: &Value, name: &str) -> Box<[Box<str>]> {
+    to_string_list(schema.get(name))
 }
 
-fn texts_of(list: Option<&Value>) -> Box<[Box<str>]> {
+fn to_string_list(list: Option<&Value>) -> Box<[Box<str>]> {
     let list = list.and_then(Value::as_array).into_iter().flatten();
     list.filter_map(Value::as_str).map(Box::from).collect()
 }

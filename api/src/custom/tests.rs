@@ -10,11 +10,11 @@ use crate::catalogue::{Part, Resource};
 use crate::managed::{Managers, Writer, check};
 
 /// Entries of a definition with these versions.
-fn entries(versions: Value) -> Vec<&'static Resource> {
-    Entries::default().of(&definition(versions))
+fn catalogue_entries(versions: Value) -> Vec<&'static Resource> {
+    Entries::default().of(&widget_crd(versions))
 }
 
-fn definition(versions: Value) -> Arc<Definition> {
+fn widget_crd(versions: Value) -> Arc<Definition> {
     let definition = json!({
         "metadata": {"name": "widgets.a.example"},
         "spec": {"group": "a.example", "scope": "Namespaced", "versions": versions},
@@ -29,7 +29,7 @@ fn definition(versions: Value) -> Arc<Definition> {
     Arc::new(definition)
 }
 
-fn version(name: &str, storage: bool, properties: Value) -> Value {
+fn crd_version(name: &str, storage: bool, properties: Value) -> Value {
     json!({"name": name, "served": true, "storage": storage, "subresources": {"status": {}},
         "schema": {"openAPIV3Schema": {"type": "object", "properties": {
             "spec": {"type": "object", "properties": properties}, "status": {"type": "object", "properties": {"ok": {"type": "boolean"}}}}}}})
@@ -38,7 +38,7 @@ fn version(name: &str, storage: bool, properties: Value) -> Value {
 #[test]
 fn objects_are_read_by_their_schema() {
     let size = json!({"size": {"type": "integer", "default": 1}, "text": {"type": "string"}});
-    let widgets = entries(json!([version("v1", true, size)]))[0];
+    let widgets = catalogue_entries(json!([crd_version("v1", true, size)]))[0];
     let mut object = json!({"apiVersion": "a.example/v1", "kind": "Widget",
         "metadata": {"name": "w", "labels": {}, "lables": {}}, "spec": {"text": null, "sise": 2}, "status": {"ok": true}});
     let unknown = widgets.decode(&mut object).unwrap();
@@ -61,13 +61,13 @@ fn objects_are_read_by_their_schema() {
 #[test]
 fn entries_release_definitions_that_are_replaced_or_deleted() {
     let mut entries = Entries::default();
-    let mut v1 = version("v1", true, json!({}));
-    let first = definition(json!([v1]));
+    let mut v1 = crd_version("v1", true, json!({}));
+    let first = widget_crd(json!([v1]));
     let widgets = entries.of(&first)[0];
-    let errors = || widgets.behaviour.validate_create(&admitted(widgets, json!(1))).len();
+    let errors = || widgets.behaviour.validate_create(&decoded_widget(widgets, json!(1))).len();
     // Other subresources make another entry.
     v1["subresources"] = json!({});
-    let second = definition(json!([v1]));
+    let second = widget_crd(json!([v1]));
     entries.of(&second);
     entries.retain([&second].into_iter());
     assert_eq!((Arc::strong_count(&first), errors()), (1, 0));
@@ -81,28 +81,29 @@ fn entries_release_definitions_that_are_replaced_or_deleted() {
 fn rules_read_fields_that_are_reserved_words() {
     let target = json!({"type": "object", "properties": {"namespace": {"type": "string"}},
         "x-kubernetes-validations": [{"rule": "self.namespace != 'a' && self.__namespace__ != 'b'"}]});
-    let widgets = entries(json!([version("v1", true, json!({"field": target}))]))[0];
-    let errors =
-        |name| widgets.behaviour.validate_create(&admitted(widgets, json!({"namespace": name})));
+    let widgets = catalogue_entries(json!([crd_version("v1", true, json!({"field": target}))]))[0];
+    let errors = |name| {
+        widgets.behaviour.validate_create(&decoded_widget(widgets, json!({"namespace": name})))
+    };
     assert_eq!(["a", "b", "c"].map(|name| errors(name).len()), [1, 1, 0]);
 }
 
 #[test]
 fn an_open_kind_is_a_plain_object_in_openapi_v2() {
     let mut schema = json!({"type": "object", "x-kubernetes-preserve-unknown-fields": true});
-    openapi::simplify(&mut schema);
+    openapi::convert_to_v2(&mut schema);
     assert_eq!(schema, json!({"type": "object"}));
 }
 
 #[test]
 fn versions_are_converted_by_name() {
-    let old = version(
+    let old = crd_version(
         "v1",
         true,
         json!({"a": {"type": "string"}, "b": {"type": "string", "default": "x"}}),
     );
-    let new = version("v2", false, json!({"a": {"type": "string"}, "c": {"type": "string"}}));
-    let entries = entries(json!([old, new]));
+    let new = crd_version("v2", false, json!({"a": {"type": "string"}, "c": {"type": "string"}}));
+    let entries = catalogue_entries(json!([old, new]));
     let names: Vec<_> = entries.iter().map(|entry| entry.version).collect();
     assert_eq!(names, ["v2", "v1"]);
     let v2 = entries[0].behaviour.custom().unwrap();
@@ -137,7 +138,7 @@ fn appliers_own_fields_by_the_schema() {
         "one": {"type": "object", "x-kubernetes-map-type": "atomic", "properties": {"a": {"type": "string"}}},
         "any": {"type": "object", "x-kubernetes-preserve-unknown-fields": true},
     });
-    let widgets = entries(json!([version("v1", true, properties)]))[0];
+    let widgets = catalogue_entries(json!([crd_version("v1", true, properties)]))[0];
     let types = widgets.behaviour.field_types().unwrap();
     let writer =
         |manager| Writer { manager, subresource: "", api_version: "a.example/v1", now: "t" };
@@ -182,16 +183,16 @@ fn appliers_own_fields_by_the_schema() {
 
 #[test]
 fn columns_show_values_by_path() {
-    let mut one = version("v1", true, json!({}));
-    one["additionalPrinterColumns"] = json!([
+    let mut v1 = crd_version("v1", true, json!({}));
+    v1["additionalPrinterColumns"] = json!([
         {"name": "Size", "type": "integer", "jsonPath": ".spec.size"},
         {"name": "Ready", "type": "string", "jsonPath": ".status.conditions[?(@.type==\"Ready\")].status"},
         {"name": "Names", "type": "string", "jsonPath": ".spec.names[*]", "priority": 1},
         {"name": "Age", "type": "date", "jsonPath": ".metadata.creationTimestamp"},
         {"name": "None", "type": "string", "jsonPath": ".spec.missing"},
     ]);
-    one["selectableFields"] = json!([{"jsonPath": ".spec.size"}]);
-    let widgets = entries(json!([one]))[0];
+    v1["selectableFields"] = json!([{"jsonPath": ".spec.size"}]);
+    let widgets = catalogue_entries(json!([v1]))[0];
     let names: Vec<_> = widgets.behaviour.columns().into_iter().map(|column| column.name).collect();
     assert_eq!(names, ["Name", "Size", "Ready", "Names", "Age", "None"]);
     let object = json!({"metadata": {"name": "w", "creationTimestamp": "1970-01-01T00:00:00Z"},
@@ -232,7 +233,7 @@ fn any_value() -> impl Strategy<Value = Value> {
 }
 
 /// An object with `value` in `spec.field`, read as the body of a request.
-fn admitted(entry: &'static Resource, value: Value) -> Value {
+fn decoded_widget(entry: &'static Resource, value: Value) -> Value {
     let mut object = json!({"apiVersion": format!("a.example/{}", entry.version), "kind": "Widget",
         "metadata": {"name": "w"}, "spec": {"field": value}});
     entry.decode(&mut object).unwrap();
@@ -243,8 +244,9 @@ fn admitted(entry: &'static Resource, value: Value) -> Value {
 proptest! {
     #[test]
     fn an_object_that_is_read_can_be_written_back(schema in any_schema(), value in any_value()) {
-        let widgets = entries(json!([version("v1", true, json!({"field": schema}))]))[0];
-        let (written, kind) = (admitted(widgets, value), widgets.behaviour.custom().unwrap());
+        let widgets = catalogue_entries(json!([crd_version("v1", true, json!({"field": schema}))]))[0];
+        let written = decoded_widget(widgets, value);
+        let kind = widgets.behaviour.custom().unwrap();
         let mut read: Value = kind.to_storage(&written).to_string().parse().unwrap();
         kind.default_stored(&mut read);
         prop_assert_eq!(widgets.decode(&mut read).unwrap(), Vec::<String>::new());
@@ -254,8 +256,9 @@ proptest! {
     #[test]
     fn conversion_there_and_back_loses_nothing(schema in any_schema(), value in any_value()) {
         let fields = json!({"field": schema});
-        let v2 = entries(json!([version("v1", true, fields.clone()), version("v2", false, fields)]))[0];
-        let (written, kind) = (admitted(v2, value), v2.behaviour.custom().unwrap());
+        let v2 = catalogue_entries(json!([crd_version("v1", true, fields.clone()), crd_version("v2", false, fields)]))[0];
+        let written = decoded_widget(v2, value);
+        let kind = v2.behaviour.custom().unwrap();
         let mut read = kind.to_storage(&written).into_owned();
         prop_assert_eq!(&read["apiVersion"], "a.example/v1");
         kind.default_stored(&mut read);

@@ -20,16 +20,16 @@ use crate::field::{FieldError, FieldReason};
 const MAX_REPORTED: usize = 100;
 
 /// Greatest number of allowed values in a message.
-const MAX_VALUES: usize = 100;
+const MAX_LISTED_VALUES: usize = 100;
 
 /// Work for one object, in bytes that are compared or matched.
-pub(super) const WORK: usize = 32 << 20;
+pub(super) const WORK_BUDGET: usize = 32 << 20;
 
 /// Work for each value in addition to its bytes.
-const VISIT: usize = 16;
+const WORK_PER_VALUE: usize = 16;
 
 /// Work for each error in addition to its bytes.
-const ERROR: usize = 64;
+const WORK_PER_ERROR: usize = 64;
 
 /// Validates a value against its schema. `old` is the value before an update. `path`
 /// names the value in messages; it is empty for a whole object.
@@ -39,298 +39,324 @@ pub fn validate(
     schema: &Schema,
     path: &str,
 ) -> Vec<FieldError> {
-    let mut work = WORK;
-    validate_within(&mut work, value, old, schema, path)
+    let mut work_left = WORK_BUDGET;
+    validate_with_budget(&mut work_left, value, old, schema, path)
 }
 
-/// As [`validate`], with the work that is `left` for several values.
-pub(super) fn validate_within(
-    left: &mut usize,
+/// As [`validate`], with the work that is `work_left` for several values.
+pub(super) fn validate_with_budget(
+    work_left: &mut usize,
     value: &Value,
     old: Option<&Value>,
     schema: &Schema,
     path: &str,
 ) -> Vec<FieldError> {
-    let mut visit = Visit { errors: Vec::new(), path: path.to_owned(), left: *left };
-    visit.value(value, old, schema);
-    *left = visit.left;
-    if visit.left == 0 {
+    let mut validator =
+        SchemaValidator { errors: Vec::new(), path: path.to_owned(), work_left: *work_left };
+    validator.validate_value(value, old, schema);
+    *work_left = validator.work_left;
+    if validator.work_left == 0 {
         let why = "takes too long to validate: the schema has too many alternatives or too large patterns for an object of this size";
-        visit.errors.truncate(MAX_REPORTED);
-        visit.errors.push(error("<nil>", FieldReason::Invalid, json!(""), why.to_owned()));
+        validator.errors.truncate(MAX_REPORTED);
+        validator.errors.push(field_error(
+            "<nil>",
+            FieldReason::Invalid,
+            json!(""),
+            why.to_owned(),
+        ));
     }
-    visit.errors
+    validator.errors
 }
 
 /// The duplicates in lists with the types `set` and `map`.
 pub fn duplicates(value: &Value, schema: &Schema, path: &str) -> Vec<FieldError> {
-    let mut found = Vec::new();
-    unique(value, schema, &mut path.to_owned(), &mut found);
-    found
+    let mut errors = Vec::new();
+    collect_duplicates(value, schema, &mut path.to_owned(), &mut errors);
+    errors
 }
 
-struct Visit {
+struct SchemaValidator {
     errors: Vec<FieldError>,
     path: String,
-    left: usize,
+    work_left: usize,
 }
 
-fn error(field: &str, reason: FieldReason, value: Value, detail: String) -> FieldError {
+fn field_error(field: &str, reason: FieldReason, value: Value, detail: String) -> FieldError {
     FieldError { field: field.to_owned(), reason, value, detail }
 }
 
-impl Visit {
-    fn refuse(&mut self, reason: FieldReason, value: Value, rule: String) {
-        let copied = ERROR + self.path.len() + rule.len() + least_bytes(&value);
-        if self.work(copied) && self.errors.len() < MAX_REPORTED {
+impl SchemaValidator {
+    fn add_error(&mut self, reason: FieldReason, value: Value, rule: String) {
+        let copied_bytes = WORK_PER_ERROR + self.path.len() + rule.len() + least_bytes(&value);
+        if self.spend_work(copied_bytes) && self.errors.len() < MAX_REPORTED {
             let detail = match reason {
                 FieldReason::Invalid | FieldReason::TypeInvalid => {
                     format!("{} in body {rule}", self.path)
                 }
                 _ => rule,
             };
-            self.errors.push(error(&self.path, reason, value, detail));
+            self.errors.push(field_error(&self.path, reason, value, detail));
         }
     }
 
     /// Takes work; `false` if none is left.
-    fn work(&mut self, amount: usize) -> bool {
-        self.left = self.left.saturating_sub(amount);
-        self.left > 0
+    fn spend_work(&mut self, amount: usize) -> bool {
+        self.work_left = self.work_left.saturating_sub(amount);
+        self.work_left > 0
     }
 
-    fn value(&mut self, value: &Value, old: Option<&Value>, schema: &Schema) {
-        if !self.work(VISIT) || old == Some(value) {
+    fn validate_value(&mut self, value: &Value, old: Option<&Value>, schema: &Schema) {
+        if !self.spend_work(WORK_PER_VALUE) || old == Some(value) {
             return;
         }
         if value.is_null() && schema.nullable {
             return;
         }
-        if let Some(wanted) = wrong_type(value, schema.kind) {
-            let got = type_of(value);
-            let rule = format!("must be of type {wanted}: {got:?}");
-            return self.refuse(FieldReason::TypeInvalid, json!(got), rule);
+        if let Some(expected) = expected_type_on_mismatch(value, schema.kind) {
+            let actual = json_type_name(value);
+            let rule = format!("must be of type {expected}: {actual:?}");
+            return self.add_error(FieldReason::TypeInvalid, json!(actual), rule);
         }
         if let Some(limits) = &schema.limits {
-            let reported = self.errors.len();
-            self.limits(value, limits);
-            if self.errors.len() > reported && is_reordered(value, old, schema) {
-                self.errors.truncate(reported);
+            let earlier_error_count = self.errors.len();
+            self.check_limits(value, limits);
+            if self.errors.len() > earlier_error_count && has_same_keyed_items(value, old, schema) {
+                self.errors.truncate(earlier_error_count);
             }
         }
         match value {
             Value::Object(map) => {
-                self.work(map.len());
-                let before = old.and_then(Value::as_object);
+                self.spend_work(map.len());
+                let old_fields = old.and_then(Value::as_object);
                 for (name, value) in map {
                     let Some(field) = schema.field(name) else { continue };
-                    let before = before.and_then(|old| old.get(name));
-                    self.below(name, |visit| visit.value(value, before, field));
+                    let old_value = old_fields.and_then(|old| old.get(name));
+                    self.with_field_path(name, |validator| {
+                        validator.validate_value(value, old_value, field)
+                    });
                 }
             }
             Value::Array(items) => {
-                let Some(item) = schema.items.as_deref() else { return };
-                let before = OldItems::new(old, keys(schema));
-                for (at, value) in items.iter().enumerate() {
-                    let length = self.path.len();
-                    self.path.push_str(&format!("[{at}]"));
-                    self.value(value, before.find(value), item);
-                    self.path.truncate(length);
+                let Some(item_schema) = schema.items.as_deref() else { return };
+                let old_items = OldItems::new(old, list_map_keys(schema));
+                for (index, value) in items.iter().enumerate() {
+                    let path_length = self.path.len();
+                    self.path.push_str(&format!("[{index}]"));
+                    self.validate_value(value, old_items.find(value), item_schema);
+                    self.path.truncate(path_length);
                 }
             }
             _ => {}
         }
     }
 
-    fn below(&mut self, name: &str, visit: impl FnOnce(&mut Self)) {
-        self.work(name.len() / 8);
-        let length = self.path.len();
-        if length > 0 {
+    fn with_field_path(&mut self, name: &str, visit: impl FnOnce(&mut Self)) {
+        self.spend_work(name.len() / 8);
+        let path_length = self.path.len();
+        if path_length > 0 {
             self.path.push('.');
         }
         self.path.push_str(name);
         visit(self);
-        self.path.truncate(length);
+        self.path.truncate(path_length);
     }
 
-    fn limits(&mut self, value: &Value, limits: &Limits) {
+    fn check_limits(&mut self, value: &Value, limits: &Limits) {
         match value {
-            Value::String(text) => self.text(text, limits),
-            Value::Number(number) => self.number(value, number.as_f64().unwrap_or(0.0), limits),
+            Value::String(text) => self.check_string_limits(text, limits),
+            Value::Number(number) => {
+                self.check_number_limits(value, number.as_f64().unwrap_or(0.0), limits)
+            }
             Value::Array(items) => {
                 let count = items.len() as u64;
-                if let Some(most) = limits.max_items.filter(|most| count > *most) {
-                    self.refuse(FieldReason::TooMany, json!(count), most_items(most));
+                if let Some(max) = limits.max_items.filter(|max| count > *max) {
+                    self.add_error(FieldReason::TooMany, json!(count), too_many_items_message(max));
                 }
-                if let Some(least) = limits.min_items.filter(|least| count < *least) {
-                    let rule = format!("should have at least {least} items");
-                    self.refuse(FieldReason::Invalid, json!(count), rule);
+                if let Some(min) = limits.min_items.filter(|min| count < *min) {
+                    let rule = format!("should have at least {min} items");
+                    self.add_error(FieldReason::Invalid, json!(count), rule);
                 }
             }
-            Value::Object(map) => self.object(map, limits),
+            Value::Object(map) => self.check_object_limits(map, limits),
             Value::Bool(_) | Value::Null => {}
         }
-        if !limits.values.is_empty() && !self.allows(&limits.values, value) {
-            let shown = |value: &Value| match value {
+        if !limits.values.is_empty() && !self.is_allowed_by_enum(&limits.values, value) {
+            let quote = |value: &Value| match value {
                 Value::String(text) => format!("{text:?}"),
                 // As upstream, which quotes the JSON of other values.
                 other => format!("{:?}", other.to_string()),
             };
             let mut values: Vec<String> =
-                limits.values.iter().take(MAX_VALUES).map(shown).collect();
-            if limits.values.len() > MAX_VALUES {
-                values.push(format!("and {} more", limits.values.len() - MAX_VALUES));
+                limits.values.iter().take(MAX_LISTED_VALUES).map(quote).collect();
+            if limits.values.len() > MAX_LISTED_VALUES {
+                values.push(format!("and {} more", limits.values.len() - MAX_LISTED_VALUES));
             }
             let detail = format!("supported values: {}", values.join(", "));
-            self.refuse(FieldReason::NotSupported, value.clone(), detail);
+            self.add_error(FieldReason::NotSupported, value.clone(), detail);
         }
-        self.branches(value, limits);
+        self.check_logical_keywords(value, limits);
     }
 
-    fn allows(&mut self, values: &[Value], value: &Value) -> bool {
+    fn is_allowed_by_enum(&mut self, values: &[Value], value: &Value) -> bool {
         let bytes = least_bytes(value);
-        self.work(bytes / 8 + values.len() * (1 + bytes / 64))
-            && values.iter().any(|allowed| same(allowed, value))
+        self.spend_work(bytes / 8 + values.len() * (1 + bytes / 64))
+            && values.iter().any(|allowed| values_are_equal(allowed, value))
     }
 
-    fn text(&mut self, text: &str, limits: &Limits) {
+    fn check_string_limits(&mut self, text: &str, limits: &Limits) {
         // Counting characters is cheap beside matching them.
-        self.work(text.len() / 8);
+        self.spend_work(text.len() / 8);
         let length = text.chars().count() as u64;
-        if let Some(most) = limits.max_length.filter(|most| length > *most) {
-            let detail = format!("may not be more than {most} bytes");
-            self.refuse(FieldReason::TooLong, Value::Null, detail);
+        if let Some(max) = limits.max_length.filter(|max| length > *max) {
+            let detail = format!("may not be more than {max} bytes");
+            self.add_error(FieldReason::TooLong, Value::Null, detail);
         }
-        if let Some(least) = limits.min_length.filter(|least| length < *least) {
-            let rule = format!("should be at least {least} chars long");
-            self.refuse(FieldReason::Invalid, json!(text), rule);
+        if let Some(min) = limits.min_length.filter(|min| length < *min) {
+            let rule = format!("should be at least {min} chars long");
+            self.add_error(FieldReason::Invalid, json!(text), rule);
         }
         if let Some(pattern) = &limits.pattern
-            && self.work(text.len().max(pattern.visits(text) / 64) + pattern.setup_work() / 32)
+            && self
+                .spend_work(text.len().max(pattern.visits(text) / 64) + pattern.setup_work() / 32)
             && !pattern.is_match(text)
         {
             let rule = format!("should match '{}'", pattern.source());
-            self.refuse(FieldReason::Invalid, json!(text), rule);
+            self.add_error(FieldReason::Invalid, json!(text), rule);
         }
         if let Some(format) = limits.format
-            && self.work(text.len())
+            && self.spend_work(text.len())
             && !format.accepts(text)
         {
             let rule = format!("must be of type {}: {text:?}", format.name());
-            self.refuse(FieldReason::TypeInvalid, json!(text), rule);
+            self.add_error(FieldReason::TypeInvalid, json!(text), rule);
         }
     }
 
-    fn number(&mut self, value: &Value, number: f64, limits: &Limits) {
+    fn check_number_limits(&mut self, value: &Value, number: f64, limits: &Limits) {
         if let Some(Bound { at, exclusive }) = limits.maximum
             && (number > at || (exclusive && number >= at))
         {
-            let than = if exclusive { "less than" } else { "less than or equal to" };
-            self.refuse(FieldReason::Invalid, value.clone(), format!("should be {than} {at}"));
+            let comparison = if exclusive { "less than" } else { "less than or equal to" };
+            self.add_error(
+                FieldReason::Invalid,
+                value.clone(),
+                format!("should be {comparison} {at}"),
+            );
         }
         if let Some(Bound { at, exclusive }) = limits.minimum
             && (number < at || (exclusive && number <= at))
         {
-            let than = if exclusive { "greater than" } else { "greater than or equal to" };
-            self.refuse(FieldReason::Invalid, value.clone(), format!("should be {than} {at}"));
+            let comparison = if exclusive { "greater than" } else { "greater than or equal to" };
+            self.add_error(
+                FieldReason::Invalid,
+                value.clone(),
+                format!("should be {comparison} {at}"),
+            );
         }
         if let Some(factor) = limits.multiple_of
             && factor > 0.0
             && !is_multiple(number, factor)
         {
             let rule = format!("should be a multiple of {factor}");
-            self.refuse(FieldReason::Invalid, value.clone(), rule);
+            self.add_error(FieldReason::Invalid, value.clone(), rule);
         }
     }
 
-    fn object(&mut self, map: &Map<String, Value>, limits: &Limits) {
+    fn check_object_limits(&mut self, map: &Map<String, Value>, limits: &Limits) {
         let count = map.len() as u64;
-        if let Some(most) = limits.max_properties.filter(|most| count > *most) {
-            self.refuse(FieldReason::TooMany, json!(count), most_items(most));
+        if let Some(max) = limits.max_properties.filter(|max| count > *max) {
+            self.add_error(FieldReason::TooMany, json!(count), too_many_items_message(max));
         }
-        if let Some(least) = limits.min_properties.filter(|least| count < *least) {
-            let rule = format!("should have at least {least} properties");
-            self.refuse(FieldReason::Invalid, json!(least), rule);
+        if let Some(min) = limits.min_properties.filter(|min| count < *min) {
+            let rule = format!("should have at least {min} properties");
+            self.add_error(FieldReason::Invalid, json!(min), rule);
         }
         for name in &limits.required {
-            if self.work(1 + name.len() / 64) && !map.contains_key(&**name) {
-                self.below(name, |visit| {
-                    visit.refuse(FieldReason::Required, Value::Null, String::new());
+            if self.spend_work(1 + name.len() / 64) && !map.contains_key(&**name) {
+                self.with_field_path(name, |validator| {
+                    validator.add_error(FieldReason::Required, Value::Null, String::new());
                 });
             }
         }
     }
 
     /// Checks `allOf`, `anyOf`, `oneOf` and `not`.
-    fn branches(&mut self, value: &Value, limits: &Limits) {
-        let fail = |visit: &mut Self, rule: String| {
-            if visit.work(ERROR + visit.path.len()) && visit.errors.len() < MAX_REPORTED {
-                let detail = format!("{:?} {rule}", visit.path);
-                visit.errors.push(error("<nil>", FieldReason::Invalid, json!(""), detail));
+    fn check_logical_keywords(&mut self, value: &Value, limits: &Limits) {
+        let add_summary_error = |validator: &mut Self, rule: String| {
+            if validator.spend_work(WORK_PER_ERROR + validator.path.len())
+                && validator.errors.len() < MAX_REPORTED
+            {
+                let detail = format!("{:?} {rule}", validator.path);
+                validator.errors.push(field_error(
+                    "<nil>",
+                    FieldReason::Invalid,
+                    json!(""),
+                    detail,
+                ));
             }
         };
-        let failed = self.each(value, &limits.all_of);
-        if failed.iter().any(|errors| !errors.is_empty()) {
-            let none = if failed.iter().all(|errors| !errors.is_empty()) {
+        let branch_errors = self.errors_per_branch(value, &limits.all_of);
+        if branch_errors.iter().any(|errors| !errors.is_empty()) {
+            let suffix = if branch_errors.iter().all(|errors| !errors.is_empty()) {
                 ". None validated"
             } else {
                 ""
             };
-            fail(self, format!("must validate all the schemas (allOf){none}"));
-            self.errors.extend(failed.into_iter().flatten());
+            add_summary_error(self, format!("must validate all the schemas (allOf){suffix}"));
+            self.errors.extend(branch_errors.into_iter().flatten());
         }
         if !limits.any_of.is_empty() {
-            let failed = self.each(value, &limits.any_of);
-            if let Some(best) = closest(failed) {
-                fail(self, "must validate at least one schema (anyOf)".into());
+            let branch_errors = self.errors_per_branch(value, &limits.any_of);
+            if let Some(best) = errors_of_closest_branch(branch_errors) {
+                add_summary_error(self, "must validate at least one schema (anyOf)".into());
                 self.errors.extend(best);
             }
         }
         if !limits.one_of.is_empty() {
-            let failed = self.each(value, &limits.one_of);
-            let valid = failed.iter().filter(|errors| errors.is_empty()).count();
+            let branch_errors = self.errors_per_branch(value, &limits.one_of);
+            let valid = branch_errors.iter().filter(|errors| errors.is_empty()).count();
             let rule = "must validate one and only one schema (oneOf)";
             if valid > 1 {
-                fail(self, format!("{rule}. Found {valid} valid alternatives"));
-            } else if let Some(best) = closest(failed) {
-                fail(self, format!("{rule}. Found none valid"));
+                add_summary_error(self, format!("{rule}. Found {valid} valid alternatives"));
+            } else if let Some(best) = errors_of_closest_branch(branch_errors) {
+                add_summary_error(self, format!("{rule}. Found none valid"));
                 self.errors.extend(best);
             }
         }
         if let Some(not) = &limits.not
-            && self.each(value, std::slice::from_ref(not)).concat().is_empty()
+            && self.errors_per_branch(value, std::slice::from_ref(not)).concat().is_empty()
         {
-            fail(self, "must not validate the schema (not)".into());
+            add_summary_error(self, "must not validate the schema (not)".into());
         }
         self.errors.truncate(MAX_REPORTED);
     }
 
     /// The errors of a value for each schema. Nothing is ratcheted here: an unchanged field
     /// would fit every alternative.
-    fn each(&mut self, value: &Value, schemas: &[Schema]) -> Vec<Vec<FieldError>> {
-        let before = std::mem::take(&mut self.errors);
-        let mut failed = Vec::with_capacity(schemas.len());
+    fn errors_per_branch(&mut self, value: &Value, schemas: &[Schema]) -> Vec<Vec<FieldError>> {
+        let earlier_errors = std::mem::take(&mut self.errors);
+        let mut branch_errors = Vec::with_capacity(schemas.len());
         for schema in schemas {
-            self.value(value, None, schema);
-            failed.push(std::mem::take(&mut self.errors));
+            self.validate_value(value, None, schema);
+            branch_errors.push(std::mem::take(&mut self.errors));
         }
-        self.errors = before;
-        failed
+        self.errors = earlier_errors;
+        branch_errors
     }
 }
 
 /// The errors of the branch that fits best; `None` if one holds.
-fn closest(failed: Vec<Vec<FieldError>>) -> Option<Vec<FieldError>> {
-    let best = failed.into_iter().min_by_key(Vec::len)?;
+fn errors_of_closest_branch(branch_errors: Vec<Vec<FieldError>>) -> Option<Vec<FieldError>> {
+    let best = branch_errors.into_iter().min_by_key(Vec::len)?;
     (!best.is_empty()).then_some(best)
 }
 
-fn most_items(most: u64) -> String {
-    format!("must have at most {most} items")
+fn too_many_items_message(max: u64) -> String {
+    format!("must have at most {max} items")
 }
 
 /// The wanted type, if a value has another one.
-fn wrong_type(value: &Value, kind: Type) -> Option<&'static str> {
+fn expected_type_on_mismatch(value: &Value, kind: Type) -> Option<&'static str> {
     let is_whole = || value.as_f64().is_some_and(|number| number.fract() == 0.0);
     let (fits, name) = match kind {
         Type::Any => (!value.is_null(), "object"),
@@ -348,7 +374,7 @@ fn wrong_type(value: &Value, kind: Type) -> Option<&'static str> {
     (!fits && kind != Type::Any).then_some(name)
 }
 
-fn type_of(value: &Value) -> &'static str {
+fn json_type_name(value: &Value) -> &'static str {
     match value {
         Value::Null => "null",
         Value::Bool(_) => "boolean",
@@ -361,12 +387,12 @@ fn type_of(value: &Value) -> &'static str {
 }
 
 /// Whether two values are equal, where 1 and 1.0 are.
-fn same(one: &Value, other: &Value) -> bool {
-    match (one, other) {
-        (Value::Number(one), Value::Number(other)) => {
-            one == other || one.as_f64() == other.as_f64()
+fn values_are_equal(left: &Value, right: &Value) -> bool {
+    match (left, right) {
+        (Value::Number(left), Value::Number(right)) => {
+            left == right || left.as_f64() == right.as_f64()
         }
-        _ => one == other,
+        _ => left == right,
     }
 }
 
@@ -375,15 +401,16 @@ fn is_multiple(number: f64, factor: f64) -> bool {
     (quotient - quotient.round()).abs() < 1e-9 * quotient.abs().max(1.0)
 }
 
-fn keys(schema: &Schema) -> &[Box<str>] {
+fn list_map_keys(schema: &Schema) -> &[Box<str>] {
     if let ListType::Map(keys) = &schema.list { keys } else { &[] }
 }
 
 /// Whether a keyed list has the same items as before an update.
-fn is_reordered(value: &Value, old: Option<&Value>, schema: &Schema) -> bool {
-    let (Value::Array(items), Some(Value::Array(before))) = (value, old) else { return false };
-    let by_key = OldItems::new(old, keys(schema));
-    items.len() == before.len() && items.iter().all(|item| by_key.find(item) == Some(item))
+fn has_same_keyed_items(value: &Value, old: Option<&Value>, schema: &Schema) -> bool {
+    let Value::Array(items) = value else { return false };
+    let Some(Value::Array(old_items)) = old else { return false };
+    let by_key = OldItems::new(old, list_map_keys(schema));
+    items.len() == old_items.len() && items.iter().all(|item| by_key.find(item) == Some(item))
 }
 
 /// The key fields of a list's item.
@@ -392,49 +419,54 @@ fn key_fields(item: &Value, keys: &[Box<str>]) -> Value {
     Value::Object(keys.iter().filter_map(|key| field(key)).collect())
 }
 
-fn unique(value: &Value, schema: &Schema, path: &mut String, found: &mut Vec<FieldError>) {
-    if found.len() >= MAX_REPORTED {
+fn collect_duplicates(
+    value: &Value,
+    schema: &Schema,
+    path: &mut String,
+    errors: &mut Vec<FieldError>,
+) {
+    if errors.len() >= MAX_REPORTED {
         return;
     }
-    let length = path.len();
+    let path_length = path.len();
     match value {
         Value::Object(map) => {
             for (name, value) in map {
                 let Some(field) = schema.field(name) else { continue };
-                if length > 0 {
+                if path_length > 0 {
                     path.push('.');
                 }
                 path.push_str(name);
-                unique(value, field, path, found);
-                path.truncate(length);
+                collect_duplicates(value, field, path, errors);
+                path.truncate(path_length);
             }
         }
         Value::Array(items) => {
             let mut seen = HashSet::new();
-            for (at, item) in items.iter().enumerate() {
+            for (index, item) in items.iter().enumerate() {
                 let key = match &schema.list {
-                    _ if found.len() >= MAX_REPORTED => return,
+                    _ if errors.len() >= MAX_REPORTED => return,
                     ListType::Atomic => break,
                     ListType::Set => item.clone(),
                     ListType::Map(_) if !item.is_object() && !item.is_null() => {
                         let why = "must be an object for an array of list-type map".to_owned();
-                        let path = format!("{path}[{at}]");
-                        found.push(error(&path, FieldReason::Invalid, item.clone(), why));
+                        let path = format!("{path}[{index}]");
+                        errors.push(field_error(&path, FieldReason::Invalid, item.clone(), why));
                         return;
                     }
-                    ListType::Map(keys) if keyed::key(item, keys).is_none() => continue,
+                    ListType::Map(keys) if keyed::key_values(item, keys).is_none() => continue,
                     ListType::Map(keys) => key_fields(item, keys),
                 };
                 if !seen.insert(key.to_string()) {
-                    let path = format!("{path}[{at}]");
-                    found.push(error(&path, FieldReason::Duplicate, key, String::new()));
+                    let path = format!("{path}[{index}]");
+                    errors.push(field_error(&path, FieldReason::Duplicate, key, String::new()));
                 }
             }
             let Some(schema) = schema.items.as_deref() else { return };
-            for (at, item) in items.iter().enumerate() {
-                path.push_str(&format!("[{at}]"));
-                unique(item, schema, path, found);
-                path.truncate(length);
+            for (index, item) in items.iter().enumerate() {
+                path.push_str(&format!("[{index}]"));
+                collect_duplicates(item, schema, path, errors);
+                path.truncate(path_length);
             }
         }
         _ => {}
@@ -447,7 +479,7 @@ mod tests {
 
     use super::*;
 
-    fn text(errors: &[FieldError]) -> Vec<String> {
+    fn error_lines(errors: &[FieldError]) -> Vec<String> {
         errors
             .iter()
             .map(|e| format!("{} {:?} {} {}", e.field, e.reason, e.value, e.detail))
@@ -477,8 +509,8 @@ mod tests {
         ];
         for (schema, value, expected) in cases {
             let schema = Schema::read(&spec(schema));
-            let found = validate(&json!({"f": value}), None, &schema, "");
-            assert_eq!(text(&found), [expected], "{value}");
+            let errors = validate(&json!({"f": value}), None, &schema, "");
+            assert_eq!(error_lines(&errors), [expected], "{value}");
         }
     }
 
@@ -507,7 +539,7 @@ mod tests {
         let schema = Schema::read(&json!({"type": "object",
             "oneOf": [{"required": ["a"]}, {"required": ["b"]}],
             "properties": {"a": {"type": "string"}, "b": {"type": "string"}}}));
-        let check = |value: Value| text(&validate(&value, None, &schema, "spec"));
+        let check = |value: Value| error_lines(&validate(&value, None, &schema, "spec"));
         assert_eq!(check(json!({"a": "x"})), Vec::<String>::new());
         assert_eq!(
             check(json!({"a": "x", "b": "y"})),
@@ -570,7 +602,7 @@ mod tests {
         }}));
         let value = json!({"set": ["a", "b", "a"], "map": [{"n": 1, "v": 1}, {"n": 2}, {"n": 1}]});
         assert_eq!(
-            text(&duplicates(&value, &schema, "spec")),
+            error_lines(&duplicates(&value, &schema, "spec")),
             [r#"spec.map[2] Duplicate {"n":1} "#, r#"spec.set[2] Duplicate "a" "#]
         );
     }
@@ -581,18 +613,18 @@ mod tests {
         let schema =
             json!({"type": "array", "items": {"type": "string"}, "allOf": vec![branch; 5_000]});
         let value = json!(vec!["a"; 50_000]);
-        let found = bounded("branches", || validate(&value, None, &Schema::read(&schema), "f"));
-        assert!(found.last().unwrap().detail.contains("too long to validate"));
+        let errors = bounded("branches", || validate(&value, None, &Schema::read(&schema), "f"));
+        assert!(errors.last().unwrap().detail.contains("too long to validate"));
 
         let values: Vec<Value> = (0..1_000_000).map(Value::from).collect();
         let schema = Schema::read(&json!({"type": "integer", "enum": values}));
         assert_eq!(validate(&json!(999_999), None, &schema, "f"), []);
-        let found = validate(&json!(-1), None, &schema, "f");
-        assert!(found[0].detail.ends_with("and 999900 more"));
+        let errors = validate(&json!(-1), None, &schema, "f");
+        assert!(errors[0].detail.ends_with("and 999900 more"));
     }
 
     #[test]
-    fn patterns_beyond_the_limits_refuse() {
+    fn patterns_beyond_the_limits_reject_the_value() {
         for (pattern, length, why) in [
             ("[ab]*a[ab]{1000}c", 1 << 20, "too long to validate"),
             ("a|(b{1000}){1000}", 1, "should match"),

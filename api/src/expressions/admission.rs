@@ -27,20 +27,21 @@ impl Options {
     /// Compiles the expression of a variable, and declares it for those that follow.
     pub fn declare(&mut self, name: &str, expression: &str) -> Result<Program, String> {
         // The list is lent, as a copy for each variable would take quadratic time.
-        let before = Arc::new(std::mem::take(&mut self.variables));
+        let earlier_variables = Arc::new(std::mem::take(&mut self.variables));
         let options = Options { authorizer: true, ..self.clone() };
-        let compile =
-            |source: &str| env_with(&options, Type::Record(before.clone())).compile(source);
+        let compile = |source: &str| {
+            env_with_variables(&options, Type::Record(earlier_variables.clone())).compile(source)
+        };
         let mut compiled = compile(expression);
-        if Arc::strong_count(&before) > 1 {
+        if Arc::strong_count(&earlier_variables) > 1 {
             // The type contains `variables` itself, so it would nest with each such variable.
             compiled = compile(&format!("dyn({expression}\n)"));
         }
-        self.variables = Arc::unwrap_or_clone(before);
+        self.variables = Arc::unwrap_or_clone(earlier_variables);
         let ty = compiled.as_ref().map_or(Type::Dyn, |program| program.ty().clone());
-        match self.variables.binary_search_by(|(known, _)| known.as_str().cmp(name)) {
-            Ok(at) => self.variables[at].1 = ty,
-            Err(at) => self.variables.insert(at, (name.to_owned(), ty)),
+        match self.variables.binary_search_by(|(declared, _)| declared.as_str().cmp(name)) {
+            Ok(index) => self.variables[index].1 = ty,
+            Err(index) => self.variables.insert(index, (name.to_owned(), ty)),
         }
         compiled.map_err(|err| format!("compilation failed: {err}"))
     }
@@ -48,7 +49,7 @@ impl Options {
 
 /// Variables in the order of [`Scope`]'s inputs. Those that an expression may not read have
 /// a name that cannot be written.
-const NAMES: [&str; 8] = [
+const VARIABLE_NAMES: [&str; 8] = [
     "object",
     "oldObject",
     "request",
@@ -61,23 +62,23 @@ const NAMES: [&str; 8] = [
 
 /// The environment of an expression in a policy or a match condition.
 pub fn env(options: &Options) -> Env {
-    env_with(options, Type::Record(Arc::new(options.variables.clone())))
+    env_with_variables(options, Type::Record(Arc::new(options.variables.clone())))
 }
 
-fn env_with(options: &Options, variables: Type) -> Env {
+fn env_with_variables(options: &Options, variables: Type) -> Env {
     let object = options.object.clone().unwrap_or(Type::Dyn);
     let types = [
         Some(object.clone()),
         Some(object),
-        Some(REQUEST.clone()),
-        Some(NAMESPACE.clone()),
+        Some(REQUEST_TYPE.clone()),
+        Some(NAMESPACE_TYPE.clone()),
         options.params.then_some(Type::Dyn),
         options.authorizer.then_some(authorizer::TYPE),
         options.authorizer.then_some(authorizer::RESOURCE_TYPE),
         Some(variables),
     ];
     let mut env = super::env().with_library(authorizer::FUNCTIONS);
-    for (name, ty) in NAMES.into_iter().zip(types) {
+    for (name, ty) in VARIABLE_NAMES.into_iter().zip(types) {
         env = match ty {
             Some(ty) => env.with_variable(name, ty),
             None => env.with_variable("", Type::Dyn),
@@ -86,25 +87,28 @@ fn env_with(options: &Options, variables: Type) -> Env {
     if options.messages { env.with_messages() } else { env }
 }
 
-fn record(fields: &[(&str, Type)]) -> Type {
+fn record_type(fields: &[(&str, Type)]) -> Type {
     Type::Record(Arc::new(fields.iter().map(|(name, ty)| ((*name).into(), ty.clone())).collect()))
 }
 
 /// The `AdmissionRequest` without uid and objects.
-static REQUEST: LazyLock<Type> = LazyLock::new(|| {
+static REQUEST_TYPE: LazyLock<Type> = LazyLock::new(|| {
     let text = Type::Text;
     let texts = Type::list(Type::Text);
     let kind =
-        record(&[("group", text.clone()), ("version", text.clone()), ("kind", text.clone())]);
-    let resource =
-        record(&[("group", text.clone()), ("version", text.clone()), ("resource", text.clone())]);
-    let user = record(&[
+        record_type(&[("group", text.clone()), ("version", text.clone()), ("kind", text.clone())]);
+    let resource = record_type(&[
+        ("group", text.clone()),
+        ("version", text.clone()),
+        ("resource", text.clone()),
+    ]);
+    let user = record_type(&[
         ("username", text.clone()),
         ("uid", text.clone()),
         ("groups", texts.clone()),
         ("extra", Type::map(Type::Text, texts)),
     ]);
-    record(&[
+    record_type(&[
         ("kind", kind.clone()),
         ("resource", resource.clone()),
         ("subResource", text.clone()),
@@ -121,11 +125,11 @@ static REQUEST: LazyLock<Type> = LazyLock::new(|| {
 });
 
 /// A namespace without managed fields and owners.
-static NAMESPACE: LazyLock<Type> = LazyLock::new(|| {
+static NAMESPACE_TYPE: LazyLock<Type> = LazyLock::new(|| {
     let text = Type::Text;
     let texts = || Type::list(Type::Text);
     let map = || Type::map(Type::Text, Type::Text);
-    let metadata = record(&[
+    let metadata = record_type(&[
         ("name", text.clone()),
         ("generateName", text.clone()),
         ("namespace", text.clone()),
@@ -139,17 +143,17 @@ static NAMESPACE: LazyLock<Type> = LazyLock::new(|| {
         ("resourceVersion", text.clone()),
         ("finalizers", texts()),
     ]);
-    let condition = record(&[
+    let condition = record_type(&[
         ("status", text.clone()),
         ("type", text.clone()),
         ("lastTransitionTime", Type::Dyn),
         ("message", text.clone()),
         ("reason", text.clone()),
     ]);
-    let status = record(&[("conditions", Type::list(condition)), ("phase", text)]);
-    record(&[
+    let status = record_type(&[("conditions", Type::list(condition)), ("phase", text)]);
+    record_type(&[
         ("metadata", metadata),
-        ("spec", record(&[("finalizers", texts())])),
+        ("spec", record_type(&[("finalizers", texts())])),
         ("status", status),
     ])
 });
@@ -181,7 +185,7 @@ impl<'a> Scope<'a> {
     pub fn new(data: Data<'a>, limit: u64) -> Scope<'a> {
         let json =
             |json: Option<&'a Json>| json.map_or(Value::Null, |json| Value::json(json, &ANY));
-        let (check, resource) = match &data.authorizer {
+        let (authorizer_value, request_resource) = match &data.authorizer {
             Some((authorizer, access)) => (
                 authorizer::value(authorizer),
                 authorizer::request_resource(authorizer, access.clone()),
@@ -194,8 +198,8 @@ impl<'a> Scope<'a> {
             json(data.request),
             json(data.namespace),
             json(data.params),
-            check,
-            resource,
+            authorizer_value,
+            request_resource,
         ];
         Scope(skiff_cel::Scope::new(inputs, data.variables, Budget::new(limit)))
     }

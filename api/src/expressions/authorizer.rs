@@ -43,7 +43,7 @@ pub struct Access {
 
 impl Access {
     /// Memory of a copy.
-    fn bytes(&self) -> usize {
+    fn estimated_bytes(&self) -> usize {
         let Access { path, group, resource, subresource, namespace, name, .. } = self;
         let names = [path, group, resource, subresource, namespace, name].map(String::len);
         300 + names.iter().sum::<usize>() + self.field_selector.len() + self.label_selector.len()
@@ -51,38 +51,44 @@ impl Access {
 }
 
 const AUTHORIZER: &str = "kubernetes.authorization.Authorizer";
-const PATH: &str = "kubernetes.authorization.PathCheck";
-const GROUP: &str = "kubernetes.authorization.GroupCheck";
-const RESOURCE: &str = "kubernetes.authorization.ResourceCheck";
+const PATH_CHECK: &str = "kubernetes.authorization.PathCheck";
+const GROUP_CHECK: &str = "kubernetes.authorization.GroupCheck";
+const RESOURCE_CHECK: &str = "kubernetes.authorization.ResourceCheck";
 const DECISION: &str = "kubernetes.authorization.Decision";
 
 /// Type of the variable `authorizer`.
 pub const TYPE: Type = Type::Opaque(AUTHORIZER);
 /// Type of the variable `authorizer.requestResource`.
-pub const RESOURCE_TYPE: Type = Type::Opaque(RESOURCE);
+pub const RESOURCE_TYPE: Type = Type::Opaque(RESOURCE_CHECK);
 
 /// The value of `authorizer`.
 pub fn value<'a>(authorizer: &Rc<dyn Authorizer>) -> Value<'a> {
     let access = Access::default();
-    Value::opaque(Check { ty: AUTHORIZER, authorizer: Rc::clone(authorizer), access })
+    Value::opaque(AccessCheckBuilder { ty: AUTHORIZER, authorizer: Rc::clone(authorizer), access })
 }
 
 /// The value of `authorizer.requestResource`.
 pub fn request_resource<'a>(authorizer: &Rc<dyn Authorizer>, access: Access) -> Value<'a> {
-    Value::opaque(Check { ty: RESOURCE, authorizer: Rc::clone(authorizer), access })
+    Value::opaque(AccessCheckBuilder {
+        ty: RESOURCE_CHECK,
+        authorizer: Rc::clone(authorizer),
+        access,
+    })
 }
 
-const NARROW: &[Overload] = &[method(&[Sig::Opaque(RESOURCE), Sig::Text], Sig::Opaque(RESOURCE))];
-const SELECT: &[Overload] =
-    &[method(&[Sig::Opaque(RESOURCE), Sig::Text], Sig::Opaque(RESOURCE)).costs(selector)];
+const RESOURCE_FIELD_OVERLOADS: &[Overload] =
+    &[method(&[Sig::Opaque(RESOURCE_CHECK), Sig::Text], Sig::Opaque(RESOURCE_CHECK))];
+const SELECTOR_OVERLOADS: &[Overload] =
+    &[method(&[Sig::Opaque(RESOURCE_CHECK), Sig::Text], Sig::Opaque(RESOURCE_CHECK))
+        .costs(selector)];
 
 /// The functions of the authorizer.
 pub const FUNCTIONS: &[Function] = &[
     Function {
         name: "path",
-        overloads: &[method(&[Sig::Opaque(AUTHORIZER), Sig::Text], Sig::Opaque(PATH))],
+        overloads: &[method(&[Sig::Opaque(AUTHORIZER), Sig::Text], Sig::Opaque(PATH_CHECK))],
         body: |run, args| {
-            step(run, args, AUTHORIZER, PATH, |access, path| {
+            extend_access_check(run, args, AUTHORIZER, PATH_CHECK, |access, path| {
                 access.path = path.to_owned();
                 if path.trim().is_empty() {
                     Err(Fault::new("path must not be empty"))
@@ -94,9 +100,9 @@ pub const FUNCTIONS: &[Function] = &[
     },
     Function {
         name: "group",
-        overloads: &[method(&[Sig::Opaque(AUTHORIZER), Sig::Text], Sig::Opaque(GROUP))],
+        overloads: &[method(&[Sig::Opaque(AUTHORIZER), Sig::Text], Sig::Opaque(GROUP_CHECK))],
         body: |run, args| {
-            step(run, args, AUTHORIZER, GROUP, |access, group| {
+            extend_access_check(run, args, AUTHORIZER, GROUP_CHECK, |access, group| {
                 access.group = group.to_owned();
                 Ok(())
             })
@@ -108,13 +114,13 @@ pub const FUNCTIONS: &[Function] = &[
             &[Sig::Opaque(AUTHORIZER), Sig::Text, Sig::Text],
             Sig::Opaque(AUTHORIZER),
         )],
-        body: service_account,
+        body: use_service_account,
     },
     Function {
         name: "resource",
-        overloads: &[method(&[Sig::Opaque(GROUP), Sig::Text], Sig::Opaque(RESOURCE))],
+        overloads: &[method(&[Sig::Opaque(GROUP_CHECK), Sig::Text], Sig::Opaque(RESOURCE_CHECK))],
         body: |run, args| {
-            step(run, args, GROUP, RESOURCE, |access, resource| {
+            extend_access_check(run, args, GROUP_CHECK, RESOURCE_CHECK, |access, resource| {
                 access.resource = resource.to_owned();
                 if resource.trim().is_empty() {
                     Err(Fault::new("resource must not be empty"))
@@ -126,44 +132,44 @@ pub const FUNCTIONS: &[Function] = &[
     },
     Function {
         name: "subresource",
-        overloads: NARROW,
-        body: |run, args| narrow(run, args, |access| &mut access.subresource),
+        overloads: RESOURCE_FIELD_OVERLOADS,
+        body: |run, args| set_resource_check_field(run, args, |access| &mut access.subresource),
     },
     Function {
         name: "namespace",
-        overloads: NARROW,
-        body: |run, args| narrow(run, args, |access| &mut access.namespace),
+        overloads: RESOURCE_FIELD_OVERLOADS,
+        body: |run, args| set_resource_check_field(run, args, |access| &mut access.namespace),
     },
     Function {
         name: "name",
-        overloads: NARROW,
-        body: |run, args| narrow(run, args, |access| &mut access.name),
+        overloads: RESOURCE_FIELD_OVERLOADS,
+        body: |run, args| set_resource_check_field(run, args, |access| &mut access.name),
     },
     Function {
         name: "fieldSelector",
-        overloads: SELECT,
-        body: |run, args| narrow(run, args, |access| &mut access.field_selector),
+        overloads: SELECTOR_OVERLOADS,
+        body: |run, args| set_resource_check_field(run, args, |access| &mut access.field_selector),
     },
     Function {
         name: "labelSelector",
-        overloads: SELECT,
-        body: |run, args| narrow(run, args, |access| &mut access.label_selector),
+        overloads: SELECTOR_OVERLOADS,
+        body: |run, args| set_resource_check_field(run, args, |access| &mut access.label_selector),
     },
     Function {
         name: "check",
         overloads: &[
-            method(&[Sig::Opaque(PATH), Sig::Text], Sig::Opaque(DECISION))
+            method(&[Sig::Opaque(PATH_CHECK), Sig::Text], Sig::Opaque(DECISION))
                 .costs(authorization_check),
-            method(&[Sig::Opaque(RESOURCE), Sig::Text], Sig::Opaque(DECISION))
+            method(&[Sig::Opaque(RESOURCE_CHECK), Sig::Text], Sig::Opaque(DECISION))
                 .costs(authorization_check),
         ],
-        body: check,
+        body: run_authorization_check,
     },
     Function {
         name: "allowed",
         overloads: &[method(&[Sig::Opaque(DECISION)], Sig::Bool)],
         body: |run, args| {
-            let decision = decision(run, args)?;
+            let decision = decision_receiver(run, args)?;
             Ok(Value::Bool(matches!(decision.0, Ok((true, _)))))
         },
     },
@@ -171,20 +177,20 @@ pub const FUNCTIONS: &[Function] = &[
         name: "reason",
         overloads: &[method(&[Sig::Opaque(DECISION)], Sig::Text)],
         body: |run, args| {
-            let decision = decision(run, args)?;
+            let decision = decision_receiver(run, args)?;
             Value::new_text(run, decision.0.as_ref().map_or("", |(_, reason)| reason))
         },
     },
     Function {
         name: "errored",
         overloads: &[method(&[Sig::Opaque(DECISION)], Sig::Bool)],
-        body: |run, args| Ok(Value::Bool(decision(run, args)?.0.is_err())),
+        body: |run, args| Ok(Value::Bool(decision_receiver(run, args)?.0.is_err())),
     },
     Function {
         name: "error",
         overloads: &[method(&[Sig::Opaque(DECISION)], Sig::Text)],
         body: |run, args| {
-            let decision = decision(run, args)?;
+            let decision = decision_receiver(run, args)?;
             Value::new_text(run, decision.0.as_ref().err().map_or("", |err| err))
         },
     },
@@ -203,26 +209,26 @@ pub const FUNCTIONS: &[Function] = &[
 
 /// The authorizer, or an access that is being described.
 #[derive(Debug)]
-struct Check {
+struct AccessCheckBuilder {
     ty: &'static str,
     authorizer: Rc<dyn Authorizer>,
     access: Access,
 }
 
-impl Opaque for Check {
+impl Opaque for AccessCheckBuilder {
     fn type_name(&self) -> &'static str {
         self.ty
     }
 
     fn equals(&self, other: &dyn Opaque) -> bool {
-        other.downcast::<Check>().is_some_and(|other| other.access == self.access)
+        other.downcast::<AccessCheckBuilder>().is_some_and(|other| other.access == self.access)
     }
 }
 
 #[derive(Debug, PartialEq)]
-struct Decision(Result<(bool, String), String>);
+struct AuthorizationDecision(Result<(bool, String), String>);
 
-impl Opaque for Decision {
+impl Opaque for AuthorizationDecision {
     fn type_name(&self) -> &'static str {
         DECISION
     }
@@ -232,50 +238,57 @@ impl Opaque for Decision {
     }
 }
 
-fn receiver<'v>(args: &'v [Value<'_>], ty: &str) -> Result<&'v Check, Fault> {
-    let check = args.first().and_then(Value::downcast::<Check>);
+fn receiver_of_type<'v>(args: &'v [Value<'_>], ty: &str) -> Result<&'v AccessCheckBuilder, Fault> {
+    let check = args.first().and_then(Value::downcast::<AccessCheckBuilder>);
     check.filter(|check| check.ty == ty).ok_or(Fault::NoSuchOverload)
 }
 
 /// Adds to the description of an access.
-fn step<'a>(
+fn extend_access_check<'a>(
     run: &mut Run,
     args: &[Value<'a>],
     from: &str,
     to: &'static str,
     change: fn(&mut Access, &str) -> Result<(), Fault>,
 ) -> Result<Value<'a>, Fault> {
-    let check = receiver(args, from)?;
+    let check = receiver_of_type(args, from)?;
     let text = args.get(1).and_then(Value::as_str).ok_or(Fault::NoSuchOverload)?;
     run.charge(1)?;
-    run.allocate(text.len() + check.access.bytes())?;
+    run.allocate(text.len() + check.access.estimated_bytes())?;
     let mut access = check.access.clone();
     change(&mut access, text)?;
-    Ok(Value::opaque(Check { ty: to, authorizer: Rc::clone(&check.authorizer), access }))
+    Ok(Value::opaque(AccessCheckBuilder {
+        ty: to,
+        authorizer: Rc::clone(&check.authorizer),
+        access,
+    }))
 }
 
-fn narrow<'a>(
+fn set_resource_check_field<'a>(
     run: &mut Run,
     args: &[Value<'a>],
     field: fn(&mut Access) -> &mut String,
 ) -> Result<Value<'a>, Fault> {
-    let check = receiver(args, RESOURCE)?;
+    let check = receiver_of_type(args, RESOURCE_CHECK)?;
     let text = args.get(1).and_then(Value::as_str).ok_or(Fault::NoSuchOverload)?;
     run.charge(1)?;
-    run.allocate(text.len() + check.access.bytes())?;
+    run.allocate(text.len() + check.access.estimated_bytes())?;
     let mut access = check.access.clone();
     *field(&mut access) = text.to_owned();
-    Ok(Value::opaque(Check { ty: RESOURCE, authorizer: Rc::clone(&check.authorizer), access }))
+    Ok(Value::opaque(AccessCheckBuilder {
+        ty: RESOURCE_CHECK,
+        authorizer: Rc::clone(&check.authorizer),
+        access,
+    }))
 }
 
-fn service_account<'a>(run: &mut Run, args: &[Value<'a>]) -> Result<Value<'a>, Fault> {
-    let check = receiver(args, AUTHORIZER)?;
+fn use_service_account<'a>(run: &mut Run, args: &[Value<'a>]) -> Result<Value<'a>, Fault> {
+    let check = receiver_of_type(args, AUTHORIZER)?;
     let [_, namespace, name] = args else { return Err(Fault::NoSuchOverload) };
-    let (Some(namespace), Some(name)) = (namespace.as_str(), name.as_str()) else {
-        return Err(Fault::NoSuchOverload);
-    };
+    let namespace = namespace.as_str().ok_or(Fault::NoSuchOverload)?;
+    let name = name.as_str().ok_or(Fault::NoSuchOverload)?;
     run.charge(1)?;
-    run.allocate(namespace.len() + name.len() + check.access.bytes())?;
+    run.allocate(namespace.len() + name.len() + check.access.estimated_bytes())?;
     for (what, errors) in
         [("name", names::dns1123_subdomain(name)), ("namespace", names::dns1123_label(namespace))]
     {
@@ -285,18 +298,26 @@ fn service_account<'a>(run: &mut Run, args: &[Value<'a>]) -> Result<Value<'a>, F
     }
     let service_account = Some((namespace.to_owned(), name.to_owned()));
     let access = Access { service_account, ..check.access.clone() };
-    Ok(Value::opaque(Check { ty: AUTHORIZER, authorizer: Rc::clone(&check.authorizer), access }))
+    Ok(Value::opaque(AccessCheckBuilder {
+        ty: AUTHORIZER,
+        authorizer: Rc::clone(&check.authorizer),
+        access,
+    }))
 }
 
-fn check<'a>(run: &mut Run, args: &[Value<'a>]) -> Result<Value<'a>, Fault> {
-    let check = receiver(args, PATH).or_else(|_| receiver(args, RESOURCE))?;
+fn run_authorization_check<'a>(run: &mut Run, args: &[Value<'a>]) -> Result<Value<'a>, Fault> {
+    let check =
+        receiver_of_type(args, PATH_CHECK).or_else(|_| receiver_of_type(args, RESOURCE_CHECK))?;
     let verb = args.get(1).and_then(Value::as_str).ok_or(Fault::NoSuchOverload)?;
     run.charge(350_000)?;
     let access = Access { verb: verb.to_owned(), ..check.access.clone() };
-    Ok(Value::opaque(Decision(check.authorizer.decide(&access))))
+    Ok(Value::opaque(AuthorizationDecision(check.authorizer.decide(&access))))
 }
 
-fn decision<'v>(run: &mut Run, args: &'v [Value<'_>]) -> Result<&'v Decision, Fault> {
+fn decision_receiver<'v>(
+    run: &mut Run,
+    args: &'v [Value<'_>],
+) -> Result<&'v AuthorizationDecision, Fault> {
     run.charge(1)?;
     args.first().and_then(Value::downcast).ok_or(Fault::NoSuchOverload)
 }

@@ -23,13 +23,13 @@ pub fn env() -> Env {
 /// of a field error.
 pub fn compile(env: &Env, source: &str, wanted: &[Type]) -> Result<Program, String> {
     let program = env.compile(source).map_err(|err| format!("compilation failed: {err}"))?;
-    let found = program.ty().to_string();
+    let actual = program.ty().to_string();
     let names = wanted.iter().map(Type::to_string);
     let names: Vec<String> = names.collect();
     match &names[..] {
-        _ if names.contains(&found) => Ok(program),
-        [name] => Err(format!("must evaluate to {name} but got {found}")),
-        _ => Err(format!("must evaluate to one of [{}] but got {found}", names.join(" "))),
+        _ if names.contains(&actual) => Ok(program),
+        [name] => Err(format!("must evaluate to {name} but got {actual}")),
+        _ => Err(format!("must evaluate to one of [{}] but got {actual}", names.join(" "))),
     }
 }
 

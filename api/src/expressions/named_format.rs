@@ -5,8 +5,8 @@ use skiff_cel::{Fault, Function, Opaque, Overload, Sig, Value, global, method, n
 
 use crate::validation::names;
 
-const NAME: &str = "kubernetes.NamedFormat";
-const FORMAT: Sig = Sig::Opaque(NAME);
+const CEL_TYPE_NAME: &str = "kubernetes.NamedFormat";
+const FORMAT: Sig = Sig::Opaque(CEL_TYPE_NAME);
 const NO_ARGUMENTS: &[Overload] = &[global(&[], FORMAT)];
 
 /// A function that returns one of the formats.
@@ -17,7 +17,7 @@ macro_rules! format {
             overloads: NO_ARGUMENTS,
             body: |run, _| {
                 run.charge(1)?;
-                named($name).map(Value::opaque).ok_or(Fault::NoSuchOverload)
+                format_by_name($name).map(Value::opaque).ok_or(Fault::NoSuchOverload)
             },
         }
     };
@@ -30,7 +30,7 @@ pub(super) const FUNCTIONS: &[Function] = &[
         body: |run, args| {
             run.charge(1)?;
             let name = args.first().and_then(Value::as_str).ok_or(Fault::NoSuchOverload)?;
-            let format = named(name).map(|format| Value::some(Value::opaque(format)));
+            let format = format_by_name(name).map(|format| Value::some(Value::opaque(format)));
             Ok(format.unwrap_or(Value::Optional(None)))
         },
     },
@@ -41,12 +41,12 @@ pub(super) const FUNCTIONS: &[Function] = &[
         ],
         body: |run, args| {
             let [format, text] = args else { return Err(Fault::NoSuchOverload) };
-            let format = format.downcast::<Format>().ok_or(Fault::NoSuchOverload)?;
+            let format = format.downcast::<NamedFormat>().ok_or(Fault::NoSuchOverload)?;
             let text = text.as_str().ok_or(Fault::NoSuchOverload)?;
             // As a regular expression of 40 characters.
             run.read(text, 10.0)?;
             run.allocate(text.len().min(4096))?;
-            let errors = (format.check)(text);
+            let errors = (format.validate)(text);
             if errors.is_empty() {
                 return Ok(Value::Optional(None));
             }
@@ -73,23 +73,23 @@ pub(super) const FUNCTIONS: &[Function] = &[
 ];
 
 #[derive(Debug)]
-struct Format {
+struct NamedFormat {
     name: &'static str,
-    check: fn(&str) -> Vec<String>,
+    validate: fn(&str) -> Vec<String>,
 }
 
-impl Opaque for Format {
+impl Opaque for NamedFormat {
     fn type_name(&self) -> &'static str {
-        NAME
+        CEL_TYPE_NAME
     }
 
     fn equals(&self, other: &dyn Opaque) -> bool {
-        other.downcast::<Format>().is_some_and(|other| other.name == self.name)
+        other.downcast::<NamedFormat>().is_some_and(|other| other.name == self.name)
     }
 }
 
-fn named(name: &str) -> Option<Format> {
-    let format = |name, check| Some(Format { name, check });
+fn format_by_name(name: &str) -> Option<NamedFormat> {
+    let format = |name, validate| Some(NamedFormat { name, validate });
     match name {
         "dns1123Label" => format("dns1123Label", names::dns1123_label),
         "dns1123Subdomain" => format("dns1123Subdomain", names::dns1123_subdomain),
@@ -104,19 +104,19 @@ fn named(name: &str) -> Option<Format> {
         }
         "labelValue" => format("labelValue", names::label_value),
         "uri" => format("uri", |text| Vec::from_iter(skiff_cel::check_request_uri(text).err())),
-        "uuid" => format("uuid", |text| refuse(!is_uuid(text), "does not match the UUID format")),
-        "byte" => format("byte", |text| refuse(!is_base64(text), "invalid base64")),
-        "date" => format("date", |text| refuse(!is_date(text), "invalid date")),
+        "uuid" => format("uuid", |text| error_if(!is_uuid(text), "does not match the UUID format")),
+        "byte" => format("byte", |text| error_if(!is_base64(text), "invalid base64")),
+        "date" => format("date", |text| error_if(!is_date(text), "invalid date")),
         "datetime" => format("datetime", |text| {
             let valid =
                 text.as_bytes().get(10) == Some(&b'T') && text.parse::<jiff::Timestamp>().is_ok();
-            refuse(!valid, "invalid datetime")
+            error_if(!valid, "invalid datetime")
         }),
         _ => None,
     }
 }
 
-fn refuse(invalid: bool, message: &str) -> Vec<String> {
+fn error_if(invalid: bool, message: &str) -> Vec<String> {
     if invalid { vec![message.to_owned()] } else { Vec::new() }
 }
 

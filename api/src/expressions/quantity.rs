@@ -4,14 +4,14 @@ use skiff_cel::{Fault, Function, Opaque, Overload, Run, Sig, Type, Value, global
 
 use crate::quantity::Quantity;
 
-const NAME: &str = "kubernetes.Quantity";
-const QUANTITY: Sig = Sig::Opaque(NAME);
+const CEL_TYPE_NAME: &str = "kubernetes.Quantity";
+const QUANTITY: Sig = Sig::Opaque(CEL_TYPE_NAME);
 
 /// Type of quantities.
-pub(super) const TYPE: Type = Type::Opaque(NAME);
+pub(super) const TYPE: Type = Type::Opaque(CEL_TYPE_NAME);
 
-const COMPARE: &[Overload] = &[method(&[QUANTITY, QUANTITY], Sig::Bool)];
-const ADD: &[Overload] =
+const COMPARISON_OVERLOADS: &[Overload] = &[method(&[QUANTITY, QUANTITY], Sig::Bool)];
+const ARITHMETIC_OVERLOADS: &[Overload] =
     &[method(&[QUANTITY, QUANTITY], QUANTITY), method(&[QUANTITY, Sig::Int], QUANTITY)];
 
 pub(super) const FUNCTIONS: &[Function] = &[
@@ -19,110 +19,116 @@ pub(super) const FUNCTIONS: &[Function] = &[
         name: "quantity",
         overloads: &[global(&[Sig::Text], QUANTITY)],
         body: |run, args| {
-            let parsed = parse(run, args)?.map_err(|err| Fault::new(err.to_string()))?;
+            let parsed = parse_argument(run, args)?.map_err(|err| Fault::new(err.to_string()))?;
             Ok(Value::opaque(parsed))
         },
     },
     Function {
         name: "isQuantity",
         overloads: &[global(&[Sig::Text], Sig::Bool)],
-        body: |run, args| Ok(Value::Bool(parse(run, args)?.is_ok())),
+        body: |run, args| Ok(Value::Bool(parse_argument(run, args)?.is_ok())),
     },
     Function {
         name: "sign",
         // Kubernetes has only the function. Its manual and stored expressions use the method.
         overloads: &[global(&[QUANTITY], Sig::Int), method(&[QUANTITY], Sig::Int)],
         body: |run, args| {
-            let quantity = receiver(run, args)?;
+            let quantity = first_operand(run, args)?;
             Ok(Value::Int(quantity.cmp(&Quantity::ZERO) as i64))
         },
     },
     Function {
         name: "isGreaterThan",
-        overloads: COMPARE,
-        body: |run, args| Ok(Value::Bool(receiver(run, args)? > other(args)?)),
+        overloads: COMPARISON_OVERLOADS,
+        body: |run, args| Ok(Value::Bool(first_operand(run, args)? > second_operand(args)?)),
     },
     Function {
         name: "isLessThan",
-        overloads: COMPARE,
-        body: |run, args| Ok(Value::Bool(receiver(run, args)? < other(args)?)),
+        overloads: COMPARISON_OVERLOADS,
+        body: |run, args| Ok(Value::Bool(first_operand(run, args)? < second_operand(args)?)),
     },
     Function {
         name: "compareTo",
         overloads: &[method(&[QUANTITY, QUANTITY], Sig::Int)],
-        body: |run, args| Ok(Value::Int(receiver(run, args)?.cmp(&other(args)?) as i64)),
+        body: |run, args| {
+            Ok(Value::Int(first_operand(run, args)?.cmp(&second_operand(args)?) as i64))
+        },
     },
     Function {
         name: "asApproximateFloat",
         overloads: &[method(&[QUANTITY], Sig::Double)],
-        body: |run, args| Ok(Value::Double(receiver(run, args)?.as_f64())),
+        body: |run, args| Ok(Value::Double(first_operand(run, args)?.as_f64())),
     },
     Function {
         name: "isInteger",
         overloads: &[method(&[QUANTITY], Sig::Bool)],
-        body: |run, args| Ok(Value::Bool(integer(receiver(run, args)?).is_some())),
+        body: |run, args| Ok(Value::Bool(to_exact_integer(first_operand(run, args)?).is_some())),
     },
     Function {
         name: "asInteger",
         overloads: &[method(&[QUANTITY], Sig::Int)],
         body: |run, args| {
-            let integer = integer(receiver(run, args)?);
+            let integer = to_exact_integer(first_operand(run, args)?);
             integer.map(Value::Int).ok_or_else(|| Fault::new("cannot convert value to integer"))
         },
     },
     Function {
         name: "add",
-        overloads: ADD,
-        body: |run, args| Ok(Value::opaque(Wrapped(receiver(run, args)? + other(args)?))),
+        overloads: ARITHMETIC_OVERLOADS,
+        body: |run, args| {
+            Ok(Value::opaque(CelQuantity(first_operand(run, args)? + second_operand(args)?)))
+        },
     },
     Function {
         name: "sub",
-        overloads: ADD,
-        body: |run, args| Ok(Value::opaque(Wrapped(receiver(run, args)? - other(args)?))),
+        overloads: ARITHMETIC_OVERLOADS,
+        body: |run, args| {
+            Ok(Value::opaque(CelQuantity(first_operand(run, args)? - second_operand(args)?)))
+        },
     },
 ];
 
 #[derive(Debug)]
-struct Wrapped(Quantity);
+struct CelQuantity(Quantity);
 
-impl Opaque for Wrapped {
+impl Opaque for CelQuantity {
     fn type_name(&self) -> &'static str {
-        NAME
+        CEL_TYPE_NAME
     }
 
     fn equals(&self, other: &dyn Opaque) -> bool {
-        other.downcast::<Wrapped>().is_some_and(|other| other.0 == self.0)
+        other.downcast::<CelQuantity>().is_some_and(|other| other.0 == self.0)
     }
 }
 
-fn parse(
+fn parse_argument(
     run: &mut Run,
     args: &[Value<'_>],
-) -> Result<Result<Wrapped, crate::quantity::ParseError>, Fault> {
+) -> Result<Result<CelQuantity, crate::quantity::ParseError>, Fault> {
     let text = args.first().and_then(Value::as_str).ok_or(Fault::NoSuchOverload)?;
     run.read(text, 1.0)?;
     run.work(text.len() * 10)?;
-    Ok(text.parse().map(Wrapped))
+    Ok(text.parse().map(CelQuantity))
 }
 
-fn receiver(run: &mut Run, args: &[Value<'_>]) -> Result<Quantity, Fault> {
-    let quantity = args.first().and_then(Value::downcast::<Wrapped>);
+fn first_operand(run: &mut Run, args: &[Value<'_>]) -> Result<Quantity, Fault> {
+    let quantity = args.first().and_then(Value::downcast::<CelQuantity>);
     let quantity = quantity.ok_or(Fault::NoSuchOverload)?.0;
     run.charge(1)?;
     Ok(quantity)
 }
 
 /// The second operand: a quantity or a number.
-fn other(args: &[Value<'_>]) -> Result<Quantity, Fault> {
+fn second_operand(args: &[Value<'_>]) -> Result<Quantity, Fault> {
     match args.get(1) {
         Some(Value::Int(number)) => Ok(Quantity::from_units(*number)),
-        Some(value) => Ok(value.downcast::<Wrapped>().ok_or(Fault::NoSuchOverload)?.0),
+        Some(value) => Ok(value.downcast::<CelQuantity>().ok_or(Fault::NoSuchOverload)?.0),
         None => Err(Fault::NoSuchOverload),
     }
 }
 
 /// The value as a whole number, if it is one.
-fn integer(quantity: Quantity) -> Option<i64> {
+fn to_exact_integer(quantity: Quantity) -> Option<i64> {
     let units = quantity.units();
     (Quantity::from_units(units) == quantity).then_some(units)
 }

@@ -14,7 +14,7 @@ use crate::shape::{Shape, Struct};
 use crate::untyped::items;
 
 /// Most types that are checked.
-const MAX_TYPES: usize = 10;
+const MAX_CHECKED_KINDS: usize = 10;
 
 /// Most names that are looked up. A rule names the product of its three lists.
 const MAX_LOOKUPS: usize = 10_000;
@@ -29,7 +29,7 @@ pub fn status(
     find: impl Fn(&str, &str, &str) -> Option<&'static Resource>,
 ) -> Value {
     let spec = &policy["spec"];
-    let types: Vec<(String, Type)> = matched(spec, find)
+    let types: Vec<(String, Type)> = matched_resources(spec, find)
         .iter()
         .filter_map(|resource| {
             let prefix = if resource.group.is_empty() { "/" } else { "" };
@@ -38,20 +38,20 @@ pub fn status(
         })
         .collect();
     let environments: Vec<_> =
-        types.iter().map(|(kind, ty)| (kind, environment(spec, ty))).collect();
+        types.iter().map(|(kind, ty)| (kind, policy_environment(spec, ty))).collect();
     let mut warnings = Vec::new();
-    let mut bytes = 0;
+    let mut warning_bytes = 0;
     for (index, validation) in items(&spec["validations"]).iter().enumerate() {
         for field in ["expression", "messageExpression"] {
             let source = validation[field].as_str().unwrap_or_default();
-            if source.is_empty() || bytes > MAX_WARNING_BYTES {
+            if source.is_empty() || warning_bytes > MAX_WARNING_BYTES {
                 continue;
             }
             let problem = |(kind, env): &(&String, skiff_cel::Env)| {
                 Some(format!("{kind}: {}\n", env.compile(source).err()?))
             };
             let problems: Vec<String> = environments.iter().filter_map(problem).collect();
-            bytes += problems.iter().map(String::len).sum::<usize>();
+            warning_bytes += problems.iter().map(String::len).sum::<usize>();
             if !problems.is_empty() {
                 warnings.push(json!({
                     "fieldRef": format!("spec.validations[{index}].{field}"),
@@ -60,26 +60,27 @@ pub fn status(
             }
         }
     }
-    let mut checked = json!({});
-    if !warnings.is_empty() {
-        checked = json!({ "expressionWarnings": warnings });
-    }
-    json!({ "observedGeneration": policy["metadata"]["generation"], "typeChecking": checked })
+    let type_checking =
+        if warnings.is_empty() { json!({}) } else { json!({ "expressionWarnings": warnings }) };
+    json!({
+        "observedGeneration": policy["metadata"]["generation"],
+        "typeChecking": type_checking,
+    })
 }
 
 /// The kinds that the rules name. A rule with `*` names none.
-fn matched(
+fn matched_resources(
     spec: &Value,
     find: impl Fn(&str, &str, &str) -> Option<&'static Resource>,
 ) -> Vec<&'static Resource> {
-    let mut found: Vec<&'static Resource> = Vec::new();
+    let mut resources: Vec<&'static Resource> = Vec::new();
     let mut lookups = 0;
     for rule in items(&spec["matchConstraints"]["resourceRules"]) {
-        let texts =
-            |field: &str| items(&rule[field]).iter().filter_map(Value::as_str).collect::<Vec<_>>();
-        let groups = texts("apiGroups");
-        let versions = texts("apiVersions");
-        let plurals = texts("resources");
+        let strings =
+            |key: &str| items(&rule[key]).iter().filter_map(Value::as_str).collect::<Vec<_>>();
+        let groups = strings("apiGroups");
+        let versions = strings("apiVersions");
+        let plurals = strings("resources");
         if plurals.is_empty() || groups.contains(&"*") || versions.contains(&"*") {
             continue;
         }
@@ -88,22 +89,22 @@ fn matched(
                 for plural in &plurals {
                     lookups += 1;
                     if lookups > MAX_LOOKUPS {
-                        return found;
+                        return resources;
                     }
                     if let Some(resource) = find(group, version, plural)
-                        && !found.iter().any(|known| std::ptr::eq(*known, resource))
-                        && found.len() < MAX_TYPES
+                        && !resources.iter().any(|other| std::ptr::eq(*other, resource))
+                        && resources.len() < MAX_CHECKED_KINDS
                     {
-                        found.push(resource);
+                        resources.push(resource);
                     }
                 }
             }
         }
     }
-    found
+    resources
 }
 
-fn environment(spec: &Value, object: &Type) -> skiff_cel::Env {
+fn policy_environment(spec: &Value, object: &Type) -> skiff_cel::Env {
     let mut options = Options {
         object: Some(object.clone()),
         params: spec["paramKind"].is_object(),
@@ -121,13 +122,13 @@ fn environment(spec: &Value, object: &Type) -> skiff_cel::Env {
 /// The type of a kind's objects; `None` if it is not known.
 fn object_type(resource: &Resource) -> Option<Type> {
     let Some(kind) = resource.behaviour.custom() else {
-        return Some(of_struct(resource.behaviour.shape()?, &mut Vec::new()));
+        return Some(cel_type_of_struct(resource.behaviour.shape()?, &mut Vec::new()));
     };
     let schema = kind.definition().raw_schema(resource.version)?;
     let mut fields = field_types(&schema);
     // Every object has these, whatever its schema says.
     fields.retain(|(name, _)| !matches!(name.as_str(), "apiVersion" | "kind" | "metadata"));
-    let metadata = of_struct(Struct::named("meta.v1.ObjectMeta")?, &mut Vec::new());
+    let metadata = cel_type_of_struct(Struct::named("meta.v1.ObjectMeta")?, &mut Vec::new());
     fields.extend([
         ("apiVersion".to_owned(), Type::Text),
         ("kind".to_owned(), Type::Text),
@@ -136,32 +137,34 @@ fn object_type(resource: &Resource) -> Option<Type> {
     Some(Type::Record(Arc::new(fields)))
 }
 
-fn of_struct(shape: &'static Struct, outer: &mut Vec<&'static str>) -> Type {
-    if outer.contains(&shape.name) {
+fn cel_type_of_struct(shape: &'static Struct, enclosing_types: &mut Vec<&'static str>) -> Type {
+    if enclosing_types.contains(&shape.name) {
         // A type that contains itself, such as a JSON schema.
         return Type::Dyn;
     }
-    outer.push(shape.name);
+    enclosing_types.push(shape.name);
     let mut fields = Vec::new();
     for field in &shape.fields {
-        let ty = of(field.shape(), outer);
+        let ty = cel_type_of_shape(field.shape(), enclosing_types);
         if let Some(escaped) = escape(field.name).filter(|escaped| *escaped != field.name) {
             fields.push((escaped, ty.clone()));
         }
         fields.push((field.name.to_owned(), ty));
     }
-    outer.pop();
+    enclosing_types.pop();
     Type::Record(Arc::new(fields))
 }
 
-fn of(shape: Shape, outer: &mut Vec<&'static str>) -> Type {
+fn cel_type_of_shape(shape: Shape, enclosing_types: &mut Vec<&'static str>) -> Type {
     match shape {
         Shape::String => Type::Text,
         Shape::Bool => Type::Bool,
         Shape::Int32 | Shape::Int64 => Type::Int,
-        Shape::Struct(shape) => of_struct(shape, outer),
-        Shape::List(item) => Type::list(of(item.shape(), outer)),
-        Shape::Map(value) => Type::map(Type::Text, of(value.shape(), outer)),
+        Shape::Struct(shape) => cel_type_of_struct(shape, enclosing_types),
+        Shape::List(item) => Type::list(cel_type_of_shape(item.shape(), enclosing_types)),
+        Shape::Map(value) => {
+            Type::map(Type::Text, cel_type_of_shape(value.shape(), enclosing_types))
+        }
         // Policies see times and bytes as texts.
         _ => Type::Dyn,
     }

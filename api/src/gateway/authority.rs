@@ -48,7 +48,9 @@ pub fn host_of(entry: &str) -> String {
 /// The hosts for which a listener asks the CA; `None` if it does not ask.
 pub fn listener_hosts(listener: &Value) -> Option<Vec<&str>> {
     let options = &listener["tls"]["options"];
+    if options[OPTION] != "true" {
+        return None;
+    }
     let hosts = text(&options[HOSTS_OPTION]).split(',').chain([text(&listener["hostname"])]);
-    (options[OPTION] == "true")
-        .then(|| hosts.map(str::trim).filter(|host| !host.is_empty()).collect())
+    Some(hosts.map(str::trim).filter(|host| !host.is_empty()).collect())
 }

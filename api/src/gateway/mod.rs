@@ -73,10 +73,10 @@ pub struct IngressClass<'a> {
 pub fn serves_ingress(class: Option<&str>, classes: &[IngressClass<'_>]) -> bool {
     let is_ours = |class: &IngressClass<'_>| class.controller == CONTROLLER;
     match class {
-        Some(name) => classes
-            .iter()
-            .find(|class| class.name == name)
-            .map_or(name == CLASS || name == "nginx", is_ours),
+        Some(name) => match classes.iter().find(|class| class.name == name) {
+            Some(class) => is_ours(class),
+            None => name == CLASS || name == "nginx",
+        },
         None => {
             let mut defaults = classes.iter().filter(|class| class.is_default).peekable();
             defaults.peek().is_none() || defaults.any(is_ours)

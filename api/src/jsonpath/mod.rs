@@ -16,12 +16,12 @@ use std::cmp::Ordering;
 
 use serde_json::Value;
 
-use evaluate::{Evaluation, show};
+use evaluate::{Evaluation, value_as_text};
 
 /// Work for a template of the command line, beyond its share for the size of the document.
-const TEMPLATE_WORK: usize = 16 << 20;
+const TEMPLATE_WORK_BUDGET: usize = 16 << 20;
 /// The same for all printer columns of an object.
-const ROW_WORK: usize = 32 << 10;
+const ROW_WORK_BUDGET: usize = 32 << 10;
 
 /// A template that cannot be parsed or evaluated.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -44,27 +44,27 @@ type Result<T> = std::result::Result<T, TemplateError>;
 
 /// A parsed template.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Template(Vec<Piece>);
+pub struct Template(Vec<TemplatePiece>);
 
 #[derive(Debug, Clone, PartialEq)]
-enum Piece {
+enum TemplatePiece {
     Text(String),
-    Path(Vec<Step>),
+    Path(Vec<PathStep>),
     /// Without an `{end}`, the body runs once more for the value around the range.
     Range {
-        over: Vec<Step>,
-        body: Vec<Piece>,
+        over: Vec<PathStep>,
+        body: Vec<TemplatePiece>,
         ended: bool,
     },
 }
 
 #[derive(Debug, Clone, PartialEq)]
-enum Step {
+enum PathStep {
     /// `$`: the current value, as in client-go, or the document if the path finds nothing there.
     Root,
     Field(String),
     /// `['a.b']`: the field of exactly that name, or else the text as a path.
-    Quoted(String, Vec<Step>),
+    Quoted(String, Vec<PathStep>),
     Index(isize),
     Slice {
         from: Option<isize>,
@@ -74,7 +74,7 @@ enum Step {
     All,
     /// `..`: the value, and those at any depth in it.
     Descend,
-    Union(Vec<Step>),
+    Union(Vec<PathStep>),
     /// Items that have the operand, or for which it compares to another in one of these ways.
     Filter(Operand, Option<(&'static [Ordering], Operand)>),
 }
@@ -82,7 +82,7 @@ enum Step {
 #[derive(Debug, Clone, PartialEq)]
 enum Operand {
     Value(Value),
-    Path(Vec<Step>),
+    Path(Vec<PathStep>),
 }
 
 impl Template {
@@ -90,9 +90,9 @@ impl Template {
     pub fn parse(text: &str) -> Result<Self> {
         // A path without braces is a common mistake and accepted.
         if text.starts_with(['.', '$']) && !text.contains('{') {
-            return parse::template(&format!("{{{text}}}")).map(Self);
+            return parse::parse_template(&format!("{{{text}}}")).map(Self);
         }
-        parse::template(text).map(Self)
+        parse::parse_template(text).map(Self)
     }
 
     /// Parses a path as flags take it: `.metadata.name`, `metadata.name`, or in
@@ -109,7 +109,7 @@ impl Template {
     /// its limit; the other methods then find nothing.
     pub fn try_render(&self, root: &Value) -> Result<String> {
         let mut text = String::new();
-        Evaluation::new(root, TEMPLATE_WORK).render(&self.0, root, &mut text)?;
+        Evaluation::new(root, TEMPLATE_WORK_BUDGET).render(&self.0, root, &mut text)?;
         Ok(text)
     }
 
@@ -121,7 +121,7 @@ impl Template {
     /// The same for a column: a missing value is printed as `<none>`.
     pub fn render_or_none(&self, root: &Value) -> String {
         let found = self.all(root).into_iter().filter(|value| !value.is_null());
-        let text = found.map(show).collect::<Vec<_>>().join(",");
+        let text = found.map(value_as_text).collect::<Vec<_>>().join(",");
         if text.is_empty() { "<none>".into() } else { text }
     }
 
@@ -132,23 +132,23 @@ impl Template {
 
     /// Returns all values of the template's paths.
     pub fn all<'a>(&self, root: &'a Value) -> Vec<&'a Value> {
-        Evaluation::new(root, TEMPLATE_WORK).all(&self.0).unwrap_or_default()
+        Evaluation::new(root, TEMPLATE_WORK_BUDGET).values_of_all_paths(&self.0).unwrap_or_default()
     }
 }
 
 /// The printer columns of one object. They share one limit, so the work for a table grows only
 /// with the size of its objects, whatever their definition asks for.
-pub(crate) struct Row<'a>(Evaluation<'a>);
+pub(crate) struct RowEvaluator<'a>(Evaluation<'a>);
 
-impl<'a> Row<'a> {
-    pub(crate) fn of(object: &'a Value) -> Self {
-        Self(Evaluation::new(object, ROW_WORK))
+impl<'a> RowEvaluator<'a> {
+    pub(crate) fn for_object(object: &'a Value) -> Self {
+        Self(Evaluation::new(object, ROW_WORK_BUDGET))
     }
 
     /// The first value at a column's path; `None` also for a malformed path.
-    pub(crate) fn first(&mut self, path: &str) -> Option<&'a Value> {
-        self.0.spend(path.len()).ok()?;
-        let pieces = parse::template(&format!("{{{path}}}")).ok()?;
-        self.0.all(&pieces).ok()?.first().copied()
+    pub(crate) fn first_value(&mut self, path: &str) -> Option<&'a Value> {
+        self.0.spend_work(path.len()).ok()?;
+        let pieces = parse::parse_template(&format!("{{{path}}}")).ok()?;
+        self.0.values_of_all_paths(&pieces).ok()?.first().copied()
     }
 }

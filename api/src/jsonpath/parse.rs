@@ -4,16 +4,16 @@ use std::cmp::Ordering::{self, Equal, Greater, Less};
 
 use serde_json::Value;
 
-use super::evaluate::show;
-use super::{Operand, Piece, Result, Step};
+use super::evaluate::value_as_text;
+use super::{Operand, PathStep, Result, TemplatePiece};
 
 /// Greatest depth of ranges and brackets inside of each other.
 const MAX_DEPTH: usize = 16;
 
 /// Characters that end a name, unless a backslash precedes them.
-const NAME_ENDS: &str = " \t\r\n.,[]$@{}";
+const NAME_DELIMITERS: &str = " \t\r\n.,[]$@{}";
 /// Further ones in a filter.
-const OPERAND_ENDS: &str = "!<>=)";
+const FILTER_DELIMITERS: &str = "!<>=)";
 
 const OPERATORS: [(&str, &[Ordering]); 6] = [
     ("==", &[Equal]),
@@ -24,8 +24,8 @@ const OPERATORS: [(&str, &[Ordering]); 6] = [
     (">", &[Greater]),
 ];
 
-pub(super) fn template(text: &str) -> Result<Vec<Piece>> {
-    match (Parser { rest: text, depth: 0 }).pieces()? {
+pub(super) fn parse_template(text: &str) -> Result<Vec<TemplatePiece>> {
+    match (Parser { rest: text, depth: 0 }).parse_pieces()? {
         (_, true) => Err("{end} without {range}".into()),
         (pieces, false) => Ok(pieces),
     }
@@ -39,31 +39,33 @@ struct Parser<'a> {
 
 impl<'a> Parser<'a> {
     /// The pieces up to an `{end}` or the end of the text, and whether it was an `{end}`.
-    fn pieces(&mut self) -> Result<(Vec<Piece>, bool)> {
+    fn parse_pieces(&mut self) -> Result<(Vec<TemplatePiece>, bool)> {
         let mut pieces = Vec::new();
         loop {
-            let text = self.until(|next| next == '{');
+            let text = self.consume_until(|next| next == '{');
             if !text.is_empty() {
-                pieces.push(Piece::Text(text.to_owned()));
+                pieces.push(TemplatePiece::Text(text.to_owned()));
             }
-            if !self.eat("{") {
+            if !self.consume_token("{") {
                 return Ok((pieces, false));
             }
-            if self.keyword("end") {
-                return self.expect("}").map(|()| (pieces, true));
+            if self.consume_keyword("end") {
+                return self.expect_token("}").map(|()| (pieces, true));
             }
-            if self.keyword("range") {
-                let over = self.steps("")?;
-                self.expect("}")?;
-                let (body, ended) = self.nested(Self::pieces)?;
-                pieces.push(Piece::Range { over, body, ended });
-            } else if self.eat("}") {
-                pieces.push(Piece::Path(Vec::new()));
+            if self.consume_keyword("range") {
+                let over = self.parse_path_steps("")?;
+                self.expect_token("}")?;
+                let (body, ended) = self.parse_with_depth_limit(Self::parse_pieces)?;
+                pieces.push(TemplatePiece::Range { over, body, ended });
+            } else if self.consume_token("}") {
+                pieces.push(TemplatePiece::Path(Vec::new()));
             } else {
-                while !self.eat("}") {
-                    pieces.push(match self.operand("")? {
-                        Operand::Value(value) => Piece::Text(show(&value).into_owned()),
-                        Operand::Path(steps) => Piece::Path(steps),
+                while !self.consume_token("}") {
+                    pieces.push(match self.parse_operand("")? {
+                        Operand::Value(value) => {
+                            TemplatePiece::Text(value_as_text(&value).into_owned())
+                        }
+                        Operand::Path(steps) => TemplatePiece::Path(steps),
                     });
                 }
             }
@@ -71,24 +73,25 @@ impl<'a> Parser<'a> {
     }
 
     /// A literal or a path. Names also end at the characters of `ends`.
-    fn operand(&mut self, ends: &str) -> Result<Operand> {
-        if let Some(text) = self.quoted() {
+    fn parse_operand(&mut self, ends: &str) -> Result<Operand> {
+        if let Some(text) = self.parse_quoted_text() {
             return Ok(Operand::Value(unescape(text?)?.into()));
         }
         for (word, value) in [("true", true.into()), ("false", false.into()), ("null", Value::Null)]
         {
-            if self.keyword(word) {
+            if self.consume_keyword(word) {
                 return Ok(Operand::Value(value));
             }
         }
         if self.rest.starts_with(|next| matches!(next, '+' | '-' | '0'..='9')) {
-            let text = self.until(|next| !matches!(next, '+' | '-' | '.' | 'e' | '0'..='9'));
+            let text =
+                self.consume_until(|next| !matches!(next, '+' | '-' | '.' | 'e' | '0'..='9'));
             let number =
                 text.parse::<i64>().map(Value::from).or(text.parse::<f64>().map(Value::from));
             return Ok(Operand::Value(number.map_err(|_| format!("cannot parse number {text}"))?));
         }
         let before = self.rest.len();
-        let steps = self.steps(ends)?;
+        let steps = self.parse_path_steps(ends)?;
         match self.rest {
             "" => Err("unclosed {".into()),
             rest if rest.len() == before => Err(format!("expected a path before {rest:?}").into()),
@@ -96,97 +99,99 @@ impl<'a> Parser<'a> {
         }
     }
 
-    fn steps(&mut self, ends: &str) -> Result<Vec<Step>> {
+    fn parse_path_steps(&mut self, ends: &str) -> Result<Vec<PathStep>> {
         let mut steps = Vec::new();
-        if self.eat("$") {
-            steps.push(Step::Root);
+        if self.consume_token("$") {
+            steps.push(PathStep::Root);
         } else if self.rest.starts_with(|next: char| next.is_alphabetic() || next == '_') {
-            steps.extend(self.field(ends));
+            steps.extend(self.parse_field_step(ends));
         }
         loop {
-            if self.eat("..") {
-                if steps.last() == Some(&Step::Descend) {
+            if self.consume_token("..") {
+                if steps.last() == Some(&PathStep::Descend) {
                     return Err("invalid multiple recursive descent".into());
                 }
-                steps.push(Step::Descend);
-                steps.extend(self.field(ends));
-            } else if self.eat(".") {
-                steps.extend(self.field(ends));
-            } else if self.eat("[") {
-                steps.push(self.nested(Self::bracket)?);
-            } else if !self.eat("@") && !self.eat("$") {
+                steps.push(PathStep::Descend);
+                steps.extend(self.parse_field_step(ends));
+            } else if self.consume_token(".") {
+                steps.extend(self.parse_field_step(ends));
+            } else if self.consume_token("[") {
+                steps.push(self.parse_with_depth_limit(Self::parse_bracket_step)?);
+            } else if !self.consume_token("@") && !self.consume_token("$") {
                 return Ok(steps);
             }
         }
     }
 
     /// The step after a dot; `None` if no name follows.
-    fn field(&mut self, ends: &str) -> Option<Step> {
-        match self.until_unescaped(|next| NAME_ENDS.contains(next) || ends.contains(next)) {
+    fn parse_field_step(&mut self, ends: &str) -> Option<PathStep> {
+        match self
+            .consume_until_unescaped(|next| NAME_DELIMITERS.contains(next) || ends.contains(next))
+        {
             "" => None,
-            "*" => Some(Step::All),
-            name => Some(Step::Field(name.replace('\\', ""))),
+            "*" => Some(PathStep::All),
+            name => Some(PathStep::Field(name.replace('\\', ""))),
         }
     }
 
-    fn bracket(&mut self) -> Result<Step> {
-        let mut members = vec![self.member()?];
-        while self.eat(",") {
-            members.push(self.member()?);
+    fn parse_bracket_step(&mut self) -> Result<PathStep> {
+        let mut members = vec![self.parse_union_member()?];
+        while self.consume_token(",") {
+            members.push(self.parse_union_member()?);
         }
-        self.expect("]")?;
-        Ok(if members.len() == 1 { members.remove(0) } else { Step::Union(members) })
+        self.expect_token("]")?;
+        Ok(if members.len() == 1 { members.remove(0) } else { PathStep::Union(members) })
     }
 
-    fn member(&mut self) -> Result<Step> {
-        if self.eat("*") {
-            return Ok(Step::All);
+    fn parse_union_member(&mut self) -> Result<PathStep> {
+        if self.consume_token("*") {
+            return Ok(PathStep::All);
         }
-        if self.eat("?") {
-            return self.filter();
+        if self.consume_token("?") {
+            return self.parse_filter();
         }
-        if let Some(text) = self.quoted() {
+        if let Some(text) = self.parse_quoted_text() {
             let text = text?;
             let mut inner = Parser { rest: &format!(".{text}"), depth: self.depth };
-            let path = inner.steps("").ok().filter(|_| inner.rest.is_empty());
-            return Ok(Step::Quoted(text.replace('\\', ""), path.unwrap_or_default()));
+            let path = inner.parse_path_steps("").ok().filter(|_| inner.rest.is_empty());
+            return Ok(PathStep::Quoted(text.replace('\\', ""), path.unwrap_or_default()));
         }
-        let text = self.until(|next| matches!(next, ',' | ']'));
+        let text = self.consume_until(|next| matches!(next, ',' | ']'));
         let invalid = || format!("invalid array index {text}").into();
         let number = |part: &str| match part.trim() {
             "" => Ok(None),
             digits => digits.parse().map(Some).map_err(|_| invalid()),
         };
         match text.split(':').map(number).collect::<Result<Vec<Option<isize>>>>()?[..] {
-            [index] => Ok(Step::Index(index.unwrap_or(0))),
-            [from, to] | [from, to, None] => Ok(Step::Slice { from, to, stride: 1 }),
+            [index] => Ok(PathStep::Index(index.unwrap_or(0))),
+            [from, to] | [from, to, None] => Ok(PathStep::Slice { from, to, stride: 1 }),
             [from, to, Some(step @ 1..)] => {
-                Ok(Step::Slice { from, to, stride: step.unsigned_abs() })
+                Ok(PathStep::Slice { from, to, stride: step.unsigned_abs() })
             }
             [_, _, _] => Err("step must be > 0".into()),
             _ => Err(invalid()),
         }
     }
 
-    fn filter(&mut self) -> Result<Step> {
-        self.expect("(")?;
-        let left = self.operand(OPERAND_ENDS)?;
-        let comparison = match OPERATORS.iter().find(|(operator, _)| self.eat(operator)) {
-            Some((_, wanted)) => Some((*wanted, self.operand(OPERAND_ENDS)?)),
+    fn parse_filter(&mut self) -> Result<PathStep> {
+        self.expect_token("(")?;
+        let left = self.parse_operand(FILTER_DELIMITERS)?;
+        let comparison = match OPERATORS.iter().find(|(operator, _)| self.consume_token(operator)) {
+            Some((_, wanted)) => Some((*wanted, self.parse_operand(FILTER_DELIMITERS)?)),
             None => None,
         };
-        self.expect(")")?;
-        Ok(Step::Filter(left, comparison))
+        self.expect_token(")")?;
+        Ok(PathStep::Filter(left, comparison))
     }
 
     /// The text between quotes, with its escapes; `None` if no quote comes next.
-    fn quoted(&mut self) -> Option<Result<&'a str>> {
-        let quote = ["\"", "'"].into_iter().find(|quote| self.eat(quote))?;
-        let text = self.until_unescaped(|next| quote.starts_with(next));
-        Some(self.expect(quote).map(|()| text))
+    fn parse_quoted_text(&mut self) -> Option<Result<&'a str>> {
+        let quote = ["\"", "'"].into_iter().find(|quote| self.consume_token(quote))?;
+        let text = self.consume_until_unescaped(|next| quote.starts_with(next));
+        Some(self.expect_token(quote).map(|()| text))
     }
 
-    fn nested<T>(&mut self, parse: fn(&mut Self) -> Result<T>) -> Result<T> {
+    fn parse_with_depth_limit<T>(&mut self, parse: fn(&mut Self) -> Result<T>) -> Result<T> {
         if self.depth == MAX_DEPTH {
             return Err("ranges and filters are nested too deep".into());
         }
@@ -195,32 +200,36 @@ impl<'a> Parser<'a> {
     }
 
     /// Skips white space, and then `token` if it comes next.
-    fn eat(&mut self, token: &str) -> bool {
+    fn consume_token(&mut self, token: &str) -> bool {
         self.rest = self.rest.trim_start();
-        self.rest.strip_prefix(token).map(|rest| self.rest = rest).is_some()
+        let Some(rest) = self.rest.strip_prefix(token) else { return false };
+        self.rest = rest;
+        true
     }
 
-    fn expect(&mut self, token: &str) -> Result<()> {
-        match self.eat(token) {
+    fn expect_token(&mut self, token: &str) -> Result<()> {
+        match self.consume_token(token) {
             true => Ok(()),
             false => Err(format!("expected {token} before {:?}", self.rest).into()),
         }
     }
 
-    fn keyword(&mut self, word: &str) -> bool {
+    fn consume_keyword(&mut self, word: &str) -> bool {
         let mut ahead = *self;
-        ahead.eat(word) && !ahead.rest.starts_with(char::is_alphanumeric) && self.eat(word)
+        ahead.consume_token(word)
+            && !ahead.rest.starts_with(char::is_alphanumeric)
+            && self.consume_token(word)
     }
 
-    fn until(&mut self, is_end: impl FnMut(char) -> bool) -> &'a str {
+    fn consume_until(&mut self, is_end: impl FnMut(char) -> bool) -> &'a str {
         let (text, rest) = self.rest.split_at(self.rest.find(is_end).unwrap_or(self.rest.len()));
         self.rest = rest;
         text
     }
 
-    fn until_unescaped(&mut self, is_end: impl Fn(char) -> bool) -> &'a str {
+    fn consume_until_unescaped(&mut self, is_end: impl Fn(char) -> bool) -> &'a str {
         let mut escaped = false;
-        self.until(|next| {
+        self.consume_until(|next| {
             let ends = !escaped && is_end(next);
             escaped = !escaped && next == '\\';
             ends

@@ -93,14 +93,14 @@ fn the_grammar_of_client_go() {
 fn work_and_depth_are_limited() {
     let deep = (0..60).fold(json!(1), |inner, _| json!([inner]));
     for path in ["[0,0]".repeat(60), "..[0]".repeat(30)] {
-        assert_eq!(Row::of(&deep).first(&path), None, "{path}");
+        assert_eq!(RowEvaluator::for_object(&deep).first_value(&path), None, "{path}");
     }
     let ranges = "{range [0,0,0,0]}".repeat(15) + &"x".repeat(1000);
     assert!(Template::parse(&ranges).unwrap().try_render(&deep).is_err());
     for nested in ["{range .a}".repeat(10_000), format!("{{{}", "[?(".repeat(10_000))] {
         assert!(Template::parse(&nested).is_err());
     }
-    let mut row = Row::of(&deep);
-    let filled = (0..10_000).filter(|_| row.first("[0]").is_some()).count();
+    let mut row = RowEvaluator::for_object(&deep);
+    let filled = (0..10_000).filter(|_| row.first_value("[0]").is_some()).count();
     assert!((100..1000).contains(&filled), "columns share the limit: {filled}");
 }

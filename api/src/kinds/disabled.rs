@@ -5,48 +5,57 @@
 use serde_json::Value;
 
 /// Kind, path with `*` for all items or entries, and the names of fields there.
-const FIELDS: &[(&str, &str, &str)] = &[
+const DISABLED_FIELDS: &[(&str, &str, &str)] = &[
     ("Lease", "spec", "strategy preferredHolder"),
     ("DeviceClass", "spec", "extendedResourceName"),
-    ("ResourceClaim", "spec.devices.requests.*.exactly", OF_REQUEST),
-    ("ResourceClaim", "spec.devices.requests.*.firstAvailable.*", OF_REQUEST),
+    ("ResourceClaim", "spec.devices.requests.*.exactly", DEVICE_REQUEST_FIELDS),
+    ("ResourceClaim", "spec.devices.requests.*.firstAvailable.*", DEVICE_REQUEST_FIELDS),
     ("ResourceClaim", "spec.devices.constraints.*", "distinctAttribute"),
     ("ResourceClaim", "status.allocation", "allocationTimestamp"),
-    ("ResourceClaim", "status.allocation.devices.results.*", OF_BINDING),
+    ("ResourceClaim", "status.allocation.devices.results.*", DEVICE_BINDING_FIELDS),
     ("ResourceClaim", "status.allocation.devices.results.*", "shareID consumedCapacity"),
     ("ResourceClaim", "status.devices.*", "shareID"),
-    ("ResourceClaimTemplate", "spec.spec.devices.requests.*.exactly", OF_REQUEST),
-    ("ResourceClaimTemplate", "spec.spec.devices.requests.*.firstAvailable.*", OF_REQUEST),
+    ("ResourceClaimTemplate", "spec.spec.devices.requests.*.exactly", DEVICE_REQUEST_FIELDS),
+    (
+        "ResourceClaimTemplate",
+        "spec.spec.devices.requests.*.firstAvailable.*",
+        DEVICE_REQUEST_FIELDS,
+    ),
     ("ResourceClaimTemplate", "spec.spec.devices.constraints.*", "distinctAttribute"),
     ("ResourceSlice", "spec", "sharedCounters perDeviceNodeSelection"),
     ("ResourceSlice", "spec.devices.*", "consumesCounters nodeName nodeSelector allNodes"),
     ("ResourceSlice", "spec.devices.*", "taints bindsToNode allowMultipleAllocations"),
-    ("ResourceSlice", "spec.devices.*", OF_BINDING),
+    ("ResourceSlice", "spec.devices.*", DEVICE_BINDING_FIELDS),
     ("ResourceSlice", "spec.devices.*.capacity.*", "requestPolicy"),
 ];
-const OF_REQUEST: &str = "capacity tolerations";
-const OF_BINDING: &str = "bindingConditions bindingFailureConditions";
+const DEVICE_REQUEST_FIELDS: &str = "capacity tolerations";
+const DEVICE_BINDING_FIELDS: &str = "bindingConditions bindingFailureConditions";
 
 /// Drops the disabled fields of a built-in kind.
 pub(crate) fn drop_fields(kind: &str, new: &mut Value, old: Option<&Value>) {
-    let rows = || FIELDS.iter().filter(|row| row.0 == kind);
-    let strip = |object: &mut Value| -> usize {
-        rows().map(|(_, path, names)| remove(object, path, names)).sum()
+    let rows = || DISABLED_FIELDS.iter().filter(|row| row.0 == kind);
+    if rows().next().is_none() {
+        return;
+    }
+    let remove_disabled_fields = |object: &mut Value| -> usize {
+        rows().map(|(_, path, names)| remove_fields_at_path(object, path, names)).sum()
     };
-    if rows().next().is_some() && old.is_none_or(|old| strip(&mut old.clone()) == 0) {
-        strip(new);
+    let old_uses_disabled_field =
+        old.is_some_and(|old| remove_disabled_fields(&mut old.clone()) > 0);
+    if !old_uses_disabled_field {
+        remove_disabled_fields(new);
     }
 }
 
 /// Removes fields at a path, and counts them.
-fn remove(value: &mut Value, path: &str, names: &str) -> usize {
-    let (step, rest) = path.split_once('.').unwrap_or((path, ""));
-    let below = |value| remove(value, rest, names);
+fn remove_fields_at_path(value: &mut Value, path: &str, names: &str) -> usize {
+    let (step, remaining_path) = path.split_once('.').unwrap_or((path, ""));
+    let remove_from_child = |value| remove_fields_at_path(value, remaining_path, names);
     match (step, value) {
         ("", Value::Object(map)) => names.split(' ').filter_map(|name| map.remove(name)).count(),
-        ("*", Value::Object(map)) => map.values_mut().map(below).sum(),
-        ("*", Value::Array(items)) => items.iter_mut().map(below).sum(),
-        (name, value) => value.get_mut(name).map_or(0, below),
+        ("*", Value::Object(map)) => map.values_mut().map(remove_from_child).sum(),
+        ("*", Value::Array(items)) => items.iter_mut().map(remove_from_child).sum(),
+        (name, value) => value.get_mut(name).map_or(0, remove_from_child),
     }
 }
 
@@ -57,7 +66,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_stored_objects_keep_their_fields() {
+    fn disabled_fields_are_kept_only_if_the_stored_object_uses_them() {
         let with = json!({"spec": {"devices": [{"name": "a", "taints": [{}]}]}});
         let without = json!({"spec": {"devices": [{"name": "a"}]}});
         for old in [None, Some(&without), Some(&with)] {

@@ -21,10 +21,10 @@ pub(crate) struct Kind<T> {
 }
 
 impl<T: DeserializeOwned + Validate> Kind<T> {
-    pub(crate) fn read(&self, changes: &[(&str, Value)]) -> T {
+    pub(crate) fn object_with_changes(&self, changes: &[(&str, Value)]) -> T {
         let mut object = self.minimal.clone();
         for (pointer, value) in changes {
-            set(&mut object, pointer, value.clone());
+            set_at_pointer(&mut object, pointer, value.clone());
         }
         let mut typed = serde_json::from_value(object).unwrap();
         (self.default)(&mut typed);
@@ -32,38 +32,47 @@ impl<T: DeserializeOwned + Validate> Kind<T> {
     }
 
     /// The minimal object passes; with each change it gives just these errors.
-    pub(crate) fn creates(&self, cases: &[Case<'_>]) {
-        assert_lines("the minimal object", &self.read(&[]).create_errors(), &[]);
+    pub(crate) fn assert_create_cases(&self, cases: &[Case<'_>]) {
+        assert_errors_match(
+            "the minimal object",
+            &self.object_with_changes(&[]).create_errors(),
+            &[],
+        );
         for (pointer, value, expected) in cases {
-            let object = self.read(&[(pointer, value.clone())]);
-            assert_lines(&format!("{pointer} = {value}"), &object.create_errors(), expected);
+            let object = self.object_with_changes(&[(pointer, value.clone())]);
+            assert_errors_match(&format!("{pointer} = {value}"), &object.create_errors(), expected);
         }
     }
 
     /// Several changes at once give all their errors.
-    pub(crate) fn creates_with(&self, changes: &[(&str, Value)], expected: &[&str]) {
-        let object = self.read(changes);
-        assert_lines(&format!("{changes:?}"), &object.create_errors(), expected);
+    pub(crate) fn assert_create_errors(&self, changes: &[(&str, Value)], expected: &[&str]) {
+        let object = self.object_with_changes(changes);
+        assert_errors_match(&format!("{changes:?}"), &object.create_errors(), expected);
     }
 
     /// Each change to the minimal object gives just these errors.
-    pub(crate) fn updates(&self, part: Part, cases: &[Case<'_>]) {
-        self.updates_from(&[], part, cases);
+    pub(crate) fn assert_update_cases(&self, part: Part, cases: &[Case<'_>]) {
+        self.assert_update_cases_from(&[], part, cases);
     }
 
     /// As [`Kind::updates`], the old object being the minimal one so changed.
-    pub(crate) fn updates_from(&self, old: &[(&str, Value)], part: Part, cases: &[Case<'_>]) {
-        let before = self.read(old);
+    pub(crate) fn assert_update_cases_from(
+        &self,
+        old: &[(&str, Value)],
+        part: Part,
+        cases: &[Case<'_>],
+    ) {
+        let old_object = self.object_with_changes(old);
         for (pointer, value, expected) in cases {
             let mut changes = old.to_vec();
             changes.push((*pointer, value.clone()));
-            let errors = self.read(&changes).update_errors(&before, part);
-            assert_lines(&format!("{pointer} = {value}"), &errors, expected);
+            let errors = self.object_with_changes(&changes).update_errors(&old_object, part);
+            assert_errors_match(&format!("{pointer} = {value}"), &errors, expected);
         }
     }
 }
 
-pub(super) fn set(object: &mut Value, pointer: &str, value: Value) {
+pub(super) fn set_at_pointer(object: &mut Value, pointer: &str, value: Value) {
     let (parent, key) = pointer.rsplit_once('/').unwrap();
     let key = key.replace("~1", "/");
     match object.pointer_mut(parent).unwrap_or_else(|| panic!("no {parent}")) {
@@ -86,7 +95,7 @@ pub(super) fn set(object: &mut Value, pointer: &str, value: Value) {
     }
 }
 
-pub(super) fn assert_lines(what: &str, errors: &[FieldError], expected: &[&str]) {
+pub(super) fn assert_errors_match(case_name: &str, errors: &[FieldError], expected: &[&str]) {
     let mut lines: Vec<String> = errors
         .iter()
         .map(|error| format!("{}: {:?}: {}", error.field, error.reason, error.detail))
@@ -96,7 +105,7 @@ pub(super) fn assert_lines(what: &str, errors: &[FieldError], expected: &[&str])
     expected.sort_unstable();
     let same = lines.len() == expected.len()
         && lines.iter().zip(&expected).all(|(line, start)| line.starts_with(start));
-    assert!(same, "{what}\n got: {lines:#?}\n want: {expected:#?}");
+    assert!(same, "{case_name}\n got: {lines:#?}\n want: {expected:#?}");
 }
 
 /// Time at which [`row`] prints objects that were created five minutes before.
@@ -106,15 +115,15 @@ pub(crate) fn now() -> jiff::Timestamp {
 
 /// The cells of an object's row under its columns, joined by ` | `.
 pub(crate) fn row(resource: &Resource, object: Value) -> String {
-    cells(resource, object, false)
+    format_row(resource, object, false)
 }
 
 /// As [`row`], for the columns that only `-o wide` shows.
 pub(crate) fn wide_row(resource: &Resource, object: Value) -> String {
-    cells(resource, object, true)
+    format_row(resource, object, true)
 }
 
-fn cells(resource: &Resource, mut object: Value, wide: bool) -> String {
+fn format_row(resource: &Resource, mut object: Value, wide: bool) -> String {
     if object["metadata"].is_null() {
         object["metadata"] = json!({"name": "x", "creationTimestamp": "2026-01-02T00:05:00Z"});
     }

@@ -6,9 +6,9 @@ use std::collections::BTreeSet;
 use serde_json::Value;
 
 use super::Type;
-use super::tree::Tree;
+use super::tree::OwnershipTree;
 use crate::custom::schema::{self, Schema};
-use crate::shape::{ListType, Shape, Struct, clip};
+use crate::shape::{ListType, Shape, Struct, truncate_path};
 
 /// Number of reported problems; a request body can have a million.
 const MAX_REPORTED: usize = 100;
@@ -19,20 +19,32 @@ pub fn check<'a>(config: &Value, object: impl Into<Type<'a>>) -> Result<(), Stri
     let mut problems = Vec::new();
     match object.into() {
         Type::BuiltIn(shape) => {
-            value(config, Shape::Struct(shape), ListType::Default, "", &mut problems);
+            check_built_in_value(
+                config,
+                Shape::Struct(shape),
+                ListType::Default,
+                "",
+                &mut problems,
+            );
         }
-        Type::Custom(schema) => custom(config, schema, true, "", &mut problems),
+        Type::Custom(schema) => check_custom_value(config, schema, true, "", &mut problems),
     }
     match problems.as_slice() {
         [] => Ok(()),
-        [one] => Err(one.clone()),
+        [problem] => Err(problem.clone()),
         many => Err(format!("errors:\n  {}", many.join("\n  "))),
     }
 }
 
-fn value(config: &Value, shape: Shape, list: ListType, path: &str, problems: &mut Vec<String>) {
-    let path = clip(path);
-    let mut problem = |text: String| {
+fn check_built_in_value(
+    config: &Value,
+    shape: Shape,
+    list: ListType,
+    path: &str,
+    problems: &mut Vec<String>,
+) {
+    let path = truncate_path(path);
+    let mut add_problem = |text: String| {
         if problems.len() < MAX_REPORTED {
             problems.push(format!("{path}: {text}").trim_start_matches(": ").to_owned());
         }
@@ -44,7 +56,13 @@ fn value(config: &Value, shape: Shape, list: ListType, path: &str, problems: &mu
             for (name, config) in map {
                 let path = format!("{path}.{name}");
                 match shape.field(name) {
-                    Some(field) => value(config, field.shape(), field.list_type, &path, problems),
+                    Some(field) => check_built_in_value(
+                        config,
+                        field.shape(),
+                        field.list_type,
+                        &path,
+                        problems,
+                    ),
                     None if problems.len() < MAX_REPORTED => {
                         problems.push(format!("{path}: field not declared in schema"));
                     }
@@ -55,83 +73,111 @@ fn value(config: &Value, shape: Shape, list: ListType, path: &str, problems: &mu
         (Shape::Map(element), Value::Object(map)) => {
             for (name, config) in map {
                 let path = format!("{path}.{name}");
-                value(config, element.shape(), ListType::Default, &path, problems);
+                check_built_in_value(config, element.shape(), ListType::Default, &path, problems);
             }
         }
         (Shape::List(element), Value::Array(items)) => {
-            let each = |item: &Value, path: &str, problems: &mut Vec<String>| {
-                value(item, element.shape(), ListType::Default, path, problems);
+            let check_item = |item: &Value, path: &str, problems: &mut Vec<String>| {
+                check_built_in_value(item, element.shape(), ListType::Default, path, problems);
             };
-            list_items(items, Tree::of(shape, list), path, problems, each);
+            check_list_items(
+                items,
+                OwnershipTree::of_shape(shape, list),
+                path,
+                problems,
+                check_item,
+            );
         }
         (Shape::Struct(_) | Shape::Map(_), other) => {
-            problem(format!("expected map, got {}", shown(other)));
+            add_problem(format!("expected map, got {}", format_like_go(other)));
         }
-        (Shape::List(_), other) => problem(format!("expected list, got {}", shown(other))),
+        (Shape::List(_), other) => {
+            add_problem(format!("expected list, got {}", format_like_go(other)))
+        }
         (Shape::Bool, Value::Bool(_)) => {}
-        (Shape::Bool, other) => problem(format!("expected boolean, got {}", shown(other))),
+        (Shape::Bool, other) => {
+            add_problem(format!("expected boolean, got {}", format_like_go(other)))
+        }
         (Shape::Int32 | Shape::Int64 | Shape::Number, Value::Number(_)) => {}
         (Shape::Int32 | Shape::Int64 | Shape::Number, other) => {
-            problem(format!("expected numeric (int or float), got {}", shown(other)));
+            add_problem(format!("expected numeric (int or float), got {}", format_like_go(other)));
         }
         (Shape::Quantity | Shape::IntOrString, Value::Number(_)) => {}
         (_, Value::String(_)) => {}
-        (_, other) => problem(format!("expected string, got {}", shown(other))),
+        (_, other) => add_problem(format!("expected string, got {}", format_like_go(other))),
     }
 }
 
 /// Checks the items of a list, and that no two have the same key.
-fn list_items(
+fn check_list_items(
     items: &[Value],
-    tree: Tree<'_>,
+    tree: OwnershipTree<'_>,
     path: &str,
     problems: &mut Vec<String>,
-    each: impl Fn(&Value, &str, &mut Vec<String>),
+    check_item: impl Fn(&Value, &str, &mut Vec<String>),
 ) {
-    let has_distinct_items = matches!(tree, Tree::Keyed(..) | Tree::Set | Tree::Items(_));
+    let has_distinct_items =
+        matches!(tree, OwnershipTree::Keyed(..) | OwnershipTree::Set | OwnershipTree::Items(_));
     let mut seen = BTreeSet::new();
-    for (at, item) in items.iter().enumerate() {
+    for (index, item) in items.iter().enumerate() {
         if problems.len() >= MAX_REPORTED {
             return;
         }
-        let place = if has_distinct_items {
-            match tree.identify(item) {
+        let item_path = if has_distinct_items {
+            match tree.identify_item(item) {
                 Ok(element) => {
-                    let shown = element.to_string();
+                    let key_text = element.to_string();
                     if !seen.insert(element) {
-                        problems.push(format!("{path}: duplicate entries for key {shown}"));
+                        problems.push(format!("{path}: duplicate entries for key {key_text}"));
                     }
-                    shown
+                    key_text
                 }
                 Err(why) => {
-                    problems.push(format!("{path}: element {at}: {why}"));
+                    problems.push(format!("{path}: element {index}: {why}"));
                     continue;
                 }
             }
         } else {
-            format!("[{at}]")
+            format!("[{index}]")
         };
-        each(item, &format!("{path}{place}"), problems);
+        check_item(item, &format!("{path}{item_path}"), problems);
     }
 }
 
-/// As [`value`], for a custom object and its parts. `whole` tells whether it has
+/// As [`value`], for a custom object and its parts. `is_resource` tells whether it has
 /// metadata.
-fn custom(config: &Value, schema: &Schema, whole: bool, path: &str, problems: &mut Vec<String>) {
+fn check_custom_value(
+    config: &Value,
+    schema: &Schema,
+    is_resource: bool,
+    path: &str,
+    problems: &mut Vec<String>,
+) {
     use schema::Type::{Any, Array, Boolean, IntOrString, Integer, Number, Object, String};
-    let path = clip(path);
-    let wanted = match (schema.kind, config) {
+    let path = truncate_path(path);
+    let expected = match (schema.kind, config) {
         (_, Value::Null) | (Any, _) => return,
         (Object, Value::Object(map)) => {
             for (name, config) in map {
                 let path = format!("{path}.{name}");
-                let of_all = whole && matches!(name.as_str(), "apiVersion" | "kind" | "metadata");
-                let of_all = Struct::named("core.v1.ConfigMap").filter(|_| of_all);
-                match (schema.field(name), of_all.and_then(|kind| kind.field(name))) {
+                // `apiVersion`, `kind` and `metadata` are the same in all kinds, so their
+                // types can be taken from any built-in kind.
+                let is_common_field =
+                    is_resource && matches!(name.as_str(), "apiVersion" | "kind" | "metadata");
+                let built_in = Struct::named("core.v1.ConfigMap").filter(|_| is_common_field);
+                match (schema.field(name), built_in.and_then(|kind| kind.field(name))) {
                     (_, Some(field)) => {
-                        value(config, field.shape(), field.list_type, &path, problems);
+                        check_built_in_value(
+                            config,
+                            field.shape(),
+                            field.list_type,
+                            &path,
+                            problems,
+                        );
                     }
-                    (Some(field), _) => custom(config, field, field.embedded, &path, problems),
+                    (Some(field), _) => {
+                        check_custom_value(config, field, field.embedded, &path, problems)
+                    }
                     (None, _) if schema.preserves_unknown => {}
                     (None, _) if problems.len() < MAX_REPORTED => {
                         problems.push(format!("{path}: field not declared in schema"));
@@ -143,14 +189,14 @@ fn custom(config: &Value, schema: &Schema, whole: bool, path: &str, problems: &m
         }
         (Array, Value::Array(items)) => {
             let tree = match schema.list {
-                schema::ListType::Atomic => Tree::Leaf,
-                _ => Tree::Items(schema),
+                schema::ListType::Atomic => OwnershipTree::Leaf,
+                _ => OwnershipTree::Items(schema),
             };
             let Some(item_schema) = schema.items.as_deref() else { return };
-            let each = |item: &Value, path: &str, problems: &mut Vec<std::string::String>| {
-                custom(item, item_schema, item_schema.embedded, path, problems);
+            let check_item = |item: &Value, path: &str, problems: &mut Vec<std::string::String>| {
+                check_custom_value(item, item_schema, item_schema.embedded, path, problems);
             };
-            return list_items(items, tree, path, problems, each);
+            return check_list_items(items, tree, path, problems, check_item);
         }
         (String | IntOrString, Value::String(_)) | (Boolean, Value::Bool(_)) => return,
         (Integer | Number | IntOrString, Value::Number(_)) => return,
@@ -161,13 +207,13 @@ fn custom(config: &Value, schema: &Schema, whole: bool, path: &str, problems: &m
         (String | IntOrString, _) => "string",
     };
     if problems.len() < MAX_REPORTED {
-        let text = format!("{path}: expected {wanted}, got {}", shown(config));
+        let text = format!("{path}: expected {expected}, got {}", format_like_go(config));
         problems.push(text.trim_start_matches(": ").to_owned());
     }
 }
 
 /// Formats a value as Go does.
-fn shown(value: &Value) -> String {
+fn format_like_go(value: &Value) -> String {
     format!("&value.valueUnstructured{{Value:{value}}}")
 }
 
@@ -201,17 +247,17 @@ mod tests {
         for (config, expected) in cases {
             assert_eq!(check(&config, deployment), Err(expected.to_owned()), "{config}");
         }
-        let right = json!({"apiVersion": "apps/v1", "metadata": {"labels": null, "creationTimestamp": null},
+        let valid = json!({"apiVersion": "apps/v1", "metadata": {"labels": null, "creationTimestamp": null},
             "spec": {"strategy": {"rollingUpdate": {"maxSurge": 1}}, "template": {"spec": {"containers": [
                 {"name": "c", "resources": {"limits": {"cpu": 1, "memory": "1Gi"}}, "args": ["a", "a"],
                  "ports": [{"containerPort": 53}, {"containerPort": 53, "protocol": "UDP"}]}]}}}});
-        assert_eq!(check(&right, deployment), Ok(()));
+        assert_eq!(check(&valid, deployment), Ok(()));
     }
 
     #[test]
     fn limits_in_a_definition_are_numbers() {
         let definitions =
-            crate::catalogue::all().find(|one| one.kind == "CustomResourceDefinition");
+            crate::catalogue::all().find(|resource| resource.kind == "CustomResourceDefinition");
         let schema = json!({"openAPIV3Schema": {"minimum": 1, "multipleOf": 0.5}});
         let config = json!({"spec": {"versions": [{"schema": schema}]}});
         assert_eq!(check(&config, definitions.unwrap().behaviour.shape().unwrap()), Ok(()));
@@ -229,7 +275,7 @@ mod tests {
     #[test]
     fn the_number_of_reported_problems_is_limited() {
         let labels: serde_json::Map<String, Value> =
-            (0..10_000).map(|at| (at.to_string(), json!(at))).collect();
+            (0..10_000).map(|index| (index.to_string(), json!(index))).collect();
         let config = json!({"metadata": {"labels": labels}});
         let text = check(&config, Struct::named("core.v1.Pod").unwrap()).unwrap_err();
         assert_eq!(text.lines().count(), MAX_REPORTED + 1);

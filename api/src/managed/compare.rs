@@ -4,7 +4,7 @@ use std::sync::LazyLock;
 
 use serde_json::Value;
 
-use super::tree::{Member, Tree, items, members};
+use super::tree::{ObjectMember, OwnershipTree, list_items_or_empty, non_empty_members};
 use super::{Element, FieldSet, Type};
 use crate::shape::{Field, Shape, Struct};
 
@@ -25,14 +25,14 @@ impl Changes {
 
     const WRITTEN: Changes = Changes {
         written: FieldSet::LEAF,
-        removed: FieldSet { member: false, children: Vec::new() },
+        removed: FieldSet { is_member: false, children: Vec::new() },
     };
     const REMOVED: Changes = Changes {
-        written: FieldSet { member: false, children: Vec::new() },
+        written: FieldSet { is_member: false, children: Vec::new() },
         removed: FieldSet::LEAF,
     };
 
-    fn leaf(old: Option<&Value>, new: Option<&Value>) -> Self {
+    fn of_atomic_value(old: Option<&Value>, new: Option<&Value>) -> Self {
         match (old, new) {
             (_, None) if old.is_some() => Self::REMOVED,
             _ if old == new => Self::default(),
@@ -40,7 +40,7 @@ impl Changes {
         }
     }
 
-    fn of(children: Vec<(Element, Changes)>) -> Self {
+    fn from_children(children: Vec<(Element, Changes)>) -> Self {
         let mut written = Vec::new();
         let mut removed = Vec::new();
         for (element, child) in children {
@@ -55,47 +55,52 @@ impl Changes {
             }
         }
         Self {
-            written: FieldSet::node(false, written.into_iter()),
-            removed: FieldSet::node(false, removed.into_iter()),
+            written: FieldSet::from_children(false, written.into_iter()),
+            removed: FieldSet::from_children(false, removed.into_iter()),
         }
     }
 }
 
 /// Compares two versions of an object; a new object is compared with `{}`.
 pub fn compare<'a>(old: &Value, new: &Value, object: impl Into<Type<'a>>) -> Changes {
-    walk(Some(old), Some(new), Tree::of_object(object.into()))
+    compare_values(Some(old), Some(new), OwnershipTree::of_object(object.into()))
 }
 
-fn walk(old: Option<&Value>, new: Option<&Value>, tree: Tree<'_>) -> Changes {
+fn compare_values(old: Option<&Value>, new: Option<&Value>, tree: OwnershipTree<'_>) -> Changes {
     let old = old.filter(|old| !old.is_null());
     let new = new.filter(|new| !new.is_null());
     let children = match tree {
-        Tree::Leaf => None,
-        Tree::Struct(_) | Tree::Schema(..) | Tree::Map(_) | Tree::Any => of_members(old, new, tree),
-        Tree::Keyed(..) | Tree::Set | Tree::Items(_) => of_items(old, new, tree),
+        OwnershipTree::Leaf => None,
+        OwnershipTree::Struct(_)
+        | OwnershipTree::Schema(..)
+        | OwnershipTree::Map(_)
+        | OwnershipTree::Any => compare_members(old, new, tree),
+        OwnershipTree::Keyed(..) | OwnershipTree::Set | OwnershipTree::Items(_) => {
+            compare_items(old, new, tree)
+        }
     };
     // Values that are empty on both sides have no parts to own.
-    let Some(children) = children else { return Changes::leaf(old, new) };
-    let mut changes = Changes::of(children);
-    changes.written.member = old.is_none();
-    changes.removed.member = new.is_none();
+    let Some(children) = children else { return Changes::of_atomic_value(old, new) };
+    let mut changes = Changes::from_children(children);
+    changes.written.is_member = old.is_none();
+    changes.removed.is_member = new.is_none();
     changes
 }
 
-fn of_members(
+fn compare_members(
     old: Option<&Value>,
     new: Option<&Value>,
-    tree: Tree<'_>,
+    tree: OwnershipTree<'_>,
 ) -> Option<Vec<(Element, Changes)>> {
-    let before = members(old);
-    let after = members(new);
+    let before = non_empty_members(old);
+    let after = non_empty_members(new);
     // The fields that Go always writes come and go with their object.
-    let is_whole = old.is_none() != new.is_none();
-    let implied = match tree {
-        Tree::Struct(shape) if is_whole => Some(shape),
+    let is_added_or_removed = old.is_none() != new.is_none();
+    let implied_struct = match tree {
+        OwnershipTree::Struct(shape) if is_added_or_removed => Some(shape),
         _ => None,
     };
-    if before.is_none() && after.is_none() && implied.is_none() {
+    if before.is_none() && after.is_none() && implied_struct.is_none() {
         return None;
     }
     let is_object = |value: Option<&Value>| value.is_none_or(Value::is_object);
@@ -105,13 +110,13 @@ fn of_members(
     let mut children = Vec::new();
     let mut visit = |name: &str, before: Option<&Value>, after: Option<&Value>| {
         // Validation has refused or dropped unknown fields already.
-        let Some(member) = tree.member(name) else { return };
-        let born = born_with(member, is_whole);
-        let before = before.or(old.and(born));
-        let after = after.or(new.and(born));
-        let changes = walk(before, after, member.tree);
+        let Some(member) = tree.find_member(name) else { return };
+        let implied_value = implied_empty_value(member, is_added_or_removed);
+        let before = before.or(old.and(implied_value));
+        let after = after.or(new.and(implied_value));
+        let changes = compare_values(before, after, member.tree);
         if !changes.is_empty() {
-            children.push((member.element(name), changes));
+            children.push((member.path_element(name), changes));
         }
     };
     for (name, value) in before.into_iter().flatten() {
@@ -122,7 +127,7 @@ fn of_members(
             visit(name, None, Some(value));
         }
     }
-    for field in implied.into_iter().flat_map(Struct::always) {
+    for field in implied_struct.into_iter().flat_map(Struct::always) {
         if before.or(after).is_none_or(|map| !map.contains_key(field.name)) {
             visit(field.name, None, None);
         }
@@ -130,30 +135,34 @@ fn of_members(
     Some(children)
 }
 
-fn of_items(
+fn compare_items(
     old: Option<&Value>,
     new: Option<&Value>,
-    tree: Tree<'_>,
+    tree: OwnershipTree<'_>,
 ) -> Option<Vec<(Element, Changes)>> {
-    let before = grouped(items(old), tree);
-    let after = grouped(items(new), tree);
+    let before = identify_and_sort(list_items_or_empty(old), tree);
+    let after = identify_and_sort(list_items_or_empty(new), tree);
     if before.is_empty() && after.is_empty() {
         return None;
     }
     let mut children = Vec::new();
     let mut before = before.as_slice();
     let mut after = after.as_slice();
-    while let Some(element) = first(before, after) {
+    while let Some(element) = smallest_first_element(before, after) {
         let element = element.clone();
-        let lefts = take(&mut before, &element);
-        let rights = take(&mut after, &element);
-        let changes = match (lefts, rights) {
-            ([] | [_], [] | [_]) => {
-                walk(lefts.first().map(|l| l.1), rights.first().map(|r| r.1), tree.item())
-            }
+        let old_items = take_leading_items(&mut before, &element);
+        let new_items = take_leading_items(&mut after, &element);
+        let changes = match (old_items, new_items) {
+            ([] | [_], [] | [_]) => compare_values(
+                old_items.first().map(|old| old.1),
+                new_items.first().map(|new| new.1),
+                tree.item_tree(),
+            ),
             // Items with the same key count as one value.
             (_, []) => Changes::REMOVED,
-            _ if lefts.iter().map(|l| l.1).eq(rights.iter().map(|r| r.1)) => Changes::default(),
+            _ if old_items.iter().map(|old| old.1).eq(new_items.iter().map(|new| new.1)) => {
+                Changes::default()
+            }
             _ => Changes::WRITTEN,
         };
         if !changes.is_empty() {
@@ -163,43 +172,54 @@ fn of_items(
     Some(children)
 }
 
-type Identified<'a> = (Element, &'a Value);
+type IdentifiedItem<'a> = (Element, &'a Value);
 
 /// The items with their path elements, sorted by element. Items without a key
 /// have no owner and are left out.
-fn grouped<'v>(items: &'v [Value], tree: Tree<'_>) -> Vec<Identified<'v>> {
-    let mut all: Vec<_> =
-        items.iter().filter_map(|item| Some((tree.identify(item).ok()?, item))).collect();
-    all.sort_by(|a, b| a.0.cmp(&b.0));
-    all
+fn identify_and_sort<'v>(items: &'v [Value], tree: OwnershipTree<'_>) -> Vec<IdentifiedItem<'v>> {
+    let mut identified: Vec<_> =
+        items.iter().filter_map(|item| Some((tree.identify_item(item).ok()?, item))).collect();
+    identified.sort_by(|a, b| a.0.cmp(&b.0));
+    identified
 }
 
-fn first<'a>(a: &'a [Identified<'_>], b: &'a [Identified<'_>]) -> Option<&'a Element> {
-    a.first().map(|(a, _)| a).into_iter().chain(b.first().map(|(b, _)| b)).min()
+fn smallest_first_element<'a>(
+    old: &'a [IdentifiedItem<'_>],
+    new: &'a [IdentifiedItem<'_>],
+) -> Option<&'a Element> {
+    let first_old = old.first().map(|(element, _)| element);
+    let first_new = new.first().map(|(element, _)| element);
+    first_old.into_iter().chain(first_new).min()
 }
 
 /// Splits off the leading items with this path element.
-fn take<'a, 'v>(from: &mut &'a [Identified<'v>], element: &Element) -> &'a [Identified<'v>] {
-    let count = from.iter().take_while(|(own, _)| own == element).count();
-    let (taken, rest) = from.split_at(count);
-    *from = rest;
+fn take_leading_items<'a, 'v>(
+    from: &mut &'a [IdentifiedItem<'v>],
+    element: &Element,
+) -> &'a [IdentifiedItem<'v>] {
+    let count = from.iter().take_while(|(item_element, _)| item_element == element).count();
+    let (taken, remaining) = from.split_at(count);
+    *from = remaining;
     taken
 }
 
 /// The empty value of a field that exists whenever its parent does, because it
 /// is no pointer in upstream's Go types. It has no owner.
-fn born_with(member: Member<'_>, is_whole: bool) -> Option<&'static Value> {
+fn implied_empty_value(
+    member: ObjectMember<'_>,
+    is_added_or_removed: bool,
+) -> Option<&'static Value> {
     static EMPTY: LazyLock<Value> = LazyLock::new(|| serde_json::json!({}));
     let field = member.field?;
     match member.tree {
-        Tree::Struct(_) if !field.pointer => Some(&EMPTY),
-        _ if field.required || (field.always && is_whole) => zero(field),
+        OwnershipTree::Struct(_) if !field.pointer => Some(&EMPTY),
+        _ if field.required || (field.always && is_added_or_removed) => zero_value(field),
         _ => None,
     }
 }
 
 /// The empty value of a list or number.
-fn zero(field: &Field) -> Option<&'static Value> {
+fn zero_value(field: &Field) -> Option<&'static Value> {
     static ZEROS: LazyLock<[Value; 2]> = LazyLock::new(|| [serde_json::json!([]), 0.into()]);
     match field.shape() {
         Shape::List(_) => Some(&ZEROS[0]),

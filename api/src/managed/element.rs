@@ -22,16 +22,16 @@ pub enum Element {
 impl Element {
     /// Parses an element of `fieldsV1`; `None` if it is malformed.
     pub fn parse(text: &str) -> Option<Self> {
-        let (kind, rest) = text.split_once(':')?;
-        match kind {
-            "f" => Some(Self::Field(Cow::Owned(rest.to_owned()))),
-            "i" => rest.parse().ok().map(Self::Index),
+        let (prefix, content) = text.split_once(':')?;
+        match prefix {
+            "f" => Some(Self::Field(Cow::Owned(content.to_owned()))),
+            "i" => content.parse().ok().map(Self::Index),
             "k" => {
-                let keys: Map<String, Value> = serde_json::from_str(rest).ok()?;
+                let keys: Map<String, Value> = serde_json::from_str(content).ok()?;
                 Some(Self::Key(Value::Object(keys).to_string()))
             }
             "v" => {
-                let value: Value = serde_json::from_str(rest).ok()?;
+                let value: Value = serde_json::from_str(content).ok()?;
                 Some(Self::Value(value.to_string()))
             }
             _ => None,
@@ -43,7 +43,7 @@ impl Serialize for Element {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         match self {
             Self::Field(name) => serializer.serialize_str(&["f:", &**name].concat()),
-            Self::Index(at) => serializer.collect_str(&format_args!("i:{at}")),
+            Self::Index(index) => serializer.collect_str(&format_args!("i:{index}")),
             Self::Key(keys) => serializer.collect_str(&format_args!("k:{keys}")),
             Self::Value(value) => serializer.collect_str(&format_args!("v:{value}")),
         }
@@ -55,13 +55,13 @@ impl fmt::Display for Element {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Field(name) => write!(f, ".{name}"),
-            Self::Index(at) => write!(f, "[{at}]"),
+            Self::Index(index) => write!(f, "[{index}]"),
             Self::Value(value) => write!(f, "[={value}]"),
             Self::Key(keys) => {
                 let keys: Map<String, Value> = serde_json::from_str(keys).unwrap_or_default();
                 f.write_str("[")?;
-                for (at, (name, value)) in keys.iter().enumerate() {
-                    let comma = if at > 0 { "," } else { "" };
+                for (index, (name, value)) in keys.iter().enumerate() {
+                    let comma = if index > 0 { "," } else { "" };
                     write!(f, "{comma}{name}={value}")?;
                 }
                 f.write_str("]")

@@ -16,10 +16,10 @@ pub const KUBECTL: &str = "kubectl";
 pub const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
 
 /// Total size limit for the annotations of an object, in bytes.
-const MAX_ANNOTATIONS: usize = 256 * 1024;
+const MAX_ANNOTATIONS_BYTES: usize = 256 * 1024;
 
 /// The value of the annotation.
-fn last_applied(live: &Value) -> Option<&str> {
+fn last_applied_annotation(live: &Value) -> Option<&str> {
     live.get("metadata")?.get("annotations")?.get(LAST_APPLIED)?.as_str()
 }
 
@@ -33,23 +33,24 @@ pub fn allowed_conflicts<'a>(
     read: impl FnOnce(Value) -> Option<Value>,
 ) -> Vec<Conflict> {
     let object = object.into();
-    let applied =
-        last_applied(live).and_then(|text| serde_json::from_str(text).ok()).and_then(read);
+    let applied = last_applied_annotation(live)
+        .and_then(|text| serde_json::from_str(text).ok())
+        .and_then(read);
     let Some(applied) = applied else { return conflicts };
-    let mut own = fields(&applied, object);
+    let mut unchanged_fields = fields(&applied, object);
     let changed = compare(&applied, live, object);
-    own.subtract(&changed.written);
-    own.subtract(&changed.removed);
-    let stays = |mut conflict: Conflict| {
-        conflict.fields.subtract(&own);
+    unchanged_fields.subtract(&changed.written);
+    unchanged_fields.subtract(&changed.removed);
+    let remaining_conflict = |mut conflict: Conflict| {
+        conflict.fields.subtract(&unchanged_fields);
         (!conflict.fields.is_empty()).then_some(conflict)
     };
-    conflicts.into_iter().filter_map(stays).collect()
+    conflicts.into_iter().filter_map(remaining_conflict).collect()
 }
 
 /// Updates the annotation, if the object has one, to an applied configuration.
 pub fn sync_last_applied(object: &mut Value, config: &Value) {
-    if last_applied(object).is_none() {
+    if last_applied_annotation(object).is_none() {
         return;
     }
     let mut config = config.clone();
@@ -61,13 +62,13 @@ pub fn sync_last_applied(object: &mut Value, config: &Value) {
         return;
     };
     let length = |value: &Value| value.as_str().map_or(0, str::len);
-    let others: usize = annotations
+    let other_annotations_bytes: usize = annotations
         .iter()
         .filter(|(key, _)| *key != LAST_APPLIED)
         .map(|(key, value)| key.len() + length(value))
         .sum();
     // An annotation beyond the size limit would make the object invalid.
-    if others + LAST_APPLIED.len() + text.len() > MAX_ANNOTATIONS {
+    if other_annotations_bytes + LAST_APPLIED.len() + text.len() > MAX_ANNOTATIONS_BYTES {
         annotations.remove(LAST_APPLIED);
     } else {
         annotations.insert(LAST_APPLIED.into(), json!(text));

@@ -10,13 +10,13 @@ use serde::{Serialize, Serializer};
 use serde_json::Value;
 
 use super::fields::fields;
-use super::tree::Tree;
+use super::tree::OwnershipTree;
 use super::{Changes, FieldSet, Type, compare, merge, renamed};
 use crate::shape::{Shape, Struct, canonicalize, repair, spelled_like};
 
 /// Number of entries with operation `Update`; beyond it the oldest are merged.
 const MAX_UPDATERS: usize = 10;
-const ANCIENT: &str = "ancient-changes";
+const ANCIENT_CHANGES_MANAGER: &str = "ancient-changes";
 
 /// Manager of all untracked fields at the first apply.
 const BEFORE_FIRST_APPLY: &str = "before-first-apply";
@@ -46,7 +46,7 @@ pub struct Writer<'a> {
 
 /// One manager and its fields.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Entry {
+struct ManagedFieldsEntry {
     manager: String,
     operation: Operation,
     api_version: String,
@@ -66,12 +66,12 @@ pub struct Conflict {
 
 /// All managers of an object.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Managers(Vec<Entry>);
+pub struct Managers(Vec<ManagedFieldsEntry>);
 
 impl Managers {
     /// Parses `metadata.managedFields`; `None` if any entry is malformed.
     pub fn parse(list: &Value) -> Option<Self> {
-        list.as_array()?.iter().map(Entry::parse).collect::<Option<Vec<_>>>().map(Self)
+        list.as_array()?.iter().map(ManagedFieldsEntry::parse).collect::<Option<Vec<_>>>().map(Self)
     }
 
     /// The managers that an update starts from. Missing or malformed entries
@@ -81,7 +81,9 @@ impl Managers {
         let given = given.filter(|given| live != Some(given));
         match given.and_then(Value::as_array).map(Vec::as_slice) {
             Some([]) => return Self::default(),
-            Some([Value::Object(only)]) if only.values().all(|it| it.is_null() || it == "") => {
+            Some([Value::Object(only)])
+                if only.values().all(|value| value.is_null() || value == "") =>
+            {
                 return Self::default();
             }
             _ => {}
@@ -97,38 +99,39 @@ impl Managers {
 
     /// Whether the entries are equal except for their times.
     pub fn same_but_for_time(&self, other: &Self) -> bool {
-        let others: BTreeMap<_, _> = other.0.iter().map(|it| (it.identity(), &it.fields)).collect();
+        let others: BTreeMap<_, _> =
+            other.0.iter().map(|entry| (entry.identity(), &entry.fields)).collect();
         self.0.len() == other.0.len()
-            && self.0.iter().all(|own| others.get(&own.identity()) == Some(&&own.fields))
+            && self.0.iter().all(|entry| others.get(&entry.identity()) == Some(&&entry.fields))
     }
 
     /// Records the creation of an object without server-side apply.
     pub fn create<'a>(
         &mut self,
         object: &Value,
-        of: impl Into<Type<'a>>,
+        object_type: impl Into<Type<'a>>,
         writer: &Writer<'_>,
-        own: impl FnOnce(&mut FieldSet),
+        adjust_fields: impl FnOnce(&mut FieldSet),
     ) {
-        let mut changes = compare(&Value::Object(serde_json::Map::new()), object, of);
-        own(&mut changes.written);
-        self.take_over(changes, writer, writer.manager);
+        let mut changes = compare(&Value::Object(serde_json::Map::new()), object, object_type);
+        adjust_fields(&mut changes.written);
+        self.transfer_ownership(changes, writer, writer.manager);
     }
 
     /// Records the changes of an update. An object without managers stays
     /// untracked until the first apply.
     pub fn update(&mut self, changes: Changes, writer: &Writer<'_>) {
         if !self.is_empty() && !changes.is_empty() {
-            self.take_over(changes, writer, writer.manager);
+            self.transfer_ownership(changes, writer, writer.manager);
         }
     }
 
-    fn take_over(&mut self, changes: Changes, writer: &Writer<'_>, manager: &str) {
+    fn transfer_ownership(&mut self, changes: Changes, writer: &Writer<'_>, manager: &str) {
         let Changes { mut written, removed } = changes;
-        self.release(&written, &removed);
-        written.strip();
+        self.revoke_ownership(&written, &removed);
+        written.remove_unownable_fields();
         if !written.is_empty() {
-            let entry = Entry {
+            let entry = ManagedFieldsEntry {
                 manager: manager.to_owned(),
                 operation: Operation::Update,
                 api_version: writer.api_version.to_owned(),
@@ -136,9 +139,9 @@ impl Managers {
                 subresource: writer.subresource.to_owned(),
                 fields: FieldSet::default(),
             };
-            self.grant(entry, written);
+            self.grant_ownership(entry, written);
         }
-        self.finish();
+        self.clean_up_and_sort();
     }
 
     /// Applies a configuration and returns the new object, before defaulting.
@@ -148,93 +151,98 @@ impl Managers {
         &mut self,
         live: &Value,
         config: &Value,
-        of: impl Into<Type<'a>>,
+        object_type: impl Into<Type<'a>>,
         writer: &Writer<'_>,
         force: bool,
     ) -> Result<Value, Vec<Conflict>> {
-        let of = of.into();
+        let object_type = object_type.into();
         let mut managers = self.clone();
         if managers.is_empty() {
-            let all = compare(&Value::Object(serde_json::Map::new()), live, of);
-            let object = Writer { subresource: "", ..*writer };
-            managers.take_over(all, &object, BEFORE_FIRST_APPLY);
+            let existing_fields =
+                compare(&Value::Object(serde_json::Map::new()), live, object_type);
+            let main_writer = Writer { subresource: "", ..*writer };
+            managers.transfer_ownership(existing_fields, &main_writer, BEFORE_FIRST_APPLY);
         }
-        let mut entry = Entry {
+        let mut entry = ManagedFieldsEntry {
             manager: writer.manager.to_owned(),
             operation: Operation::Apply,
             api_version: writer.api_version.to_owned(),
             time: None,
             subresource: writer.subresource.to_owned(),
-            fields: fields(config, of),
+            fields: fields(config, object_type),
         };
-        let at = managers.0.iter().position(|own| own.is(&entry));
-        let last = at.map(|at| managers.0.remove(at));
+        // Take the entry of this manager's previous apply out of the list.
+        let previous_index = managers.0.iter().position(|other| other.is_same_manager(&entry));
+        let previous = previous_index.map(|index| managers.0.remove(index));
 
-        let mut object = merge::merge(live.clone(), config, of);
-        if let Some(last) = &last {
-            let all = managers.0.iter().chain([&entry]);
-            let owned = FieldSet::union_of(all.map(|entry| entry.fields.clone()).collect());
-            let gone = dropped(&last.fields, &owned, of);
-            merge::remove(&mut object, &gone, of);
+        let mut object = merge::merge_configuration(live.clone(), config, object_type);
+        if let Some(previous) = &previous {
+            let all_entries = managers.0.iter().chain([&entry]);
+            let owned = FieldSet::union_of(all_entries.map(|entry| entry.fields.clone()).collect());
+            let dropped = dropped_fields(&previous.fields, &owned, object_type);
+            merge::remove_fields(&mut object, &dropped, object_type);
         }
         // Another spelling of the same value is no change.
-        let canonical_object = canonical(&object, of);
-        let live = canonical(live, of);
-        let live = match of {
+        let canonical_object = canonical_copy(&object, object_type);
+        let live = canonical_copy(live, object_type);
+        let live = match object_type {
             Type::BuiltIn(shape) => spelled_like(&live, &canonical_object, Shape::Struct(shape)),
             // Custom kinds have no quantities.
             Type::Custom(_) => Cow::Borrowed(&live),
         };
-        let Changes { written, removed } = compare(&live, &canonical_object, of);
+        let Changes { written, removed } = compare(&live, &canonical_object, object_type);
         if !force {
             // An explicit empty value removes a value that another manager set.
             let mut changed = removed.intersection(&entry.fields);
             changed.union(written.clone());
-            let conflicts = managers.conflicts(&changed);
+            let conflicts = managers.find_conflicts(&changed);
             if !conflicts.is_empty() {
                 return Err(conflicts);
             }
         }
-        managers.release(&written, &removed);
-        entry.fields.strip();
+        managers.revoke_ownership(&written, &removed);
+        entry.fields.remove_unownable_fields();
         // An empty `uid` or `resourceVersion` in the configuration is no change.
         let changed = [&written, &removed].into_iter().any(|fields| {
             let mut fields = fields.clone();
-            fields.strip();
+            fields.remove_unownable_fields();
             !fields.is_empty()
         });
         // Explicit empty values do not change the owned fields either.
-        let there = fields(&canonical_object, of);
-        let before = last.as_ref().map(|last| last.fields.clone()).unwrap_or_default();
-        let emptied = |own: &FieldSet| !removed.intersection(own).is_empty();
-        if !emptied(&before)
-            && !emptied(&entry.fields)
-            && before.intersection(&there) == entry.fields.intersection(&there)
+        let present_fields = fields(&canonical_object, object_type);
+        let previous_fields =
+            previous.as_ref().map(|previous| previous.fields.clone()).unwrap_or_default();
+        let has_removed_field = |owned: &FieldSet| !removed.intersection(owned).is_empty();
+        if !has_removed_field(&previous_fields)
+            && !has_removed_field(&entry.fields)
+            && previous_fields.intersection(&present_fields)
+                == entry.fields.intersection(&present_fields)
         {
-            entry.fields = before;
+            entry.fields = previous_fields;
         }
-        entry.time = match last {
-            Some(last) if !changed && last.fields == entry.fields => last.time,
+        entry.time = match previous {
+            Some(previous) if !changed && previous.fields == entry.fields => previous.time,
             _ => Some(writer.now.to_owned()),
         };
         managers.0.push(entry);
-        managers.finish();
+        managers.clean_up_and_sort();
         *self = managers;
         Ok(object)
     }
 
-    fn conflicts(&self, written: &FieldSet) -> Vec<Conflict> {
-        let each = self.0.iter().map(|entry| {
+    fn find_conflicts(&self, written: &FieldSet) -> Vec<Conflict> {
+        let per_manager = self.0.iter().map(|entry| {
             let fields = entry.fields.intersection(written);
             Conflict { manager: entry.to_string(), fields }
         });
-        let mut conflicts: Vec<_> = each.filter(|conflict| !conflict.fields.is_empty()).collect();
+        let mut conflicts: Vec<_> =
+            per_manager.filter(|conflict| !conflict.fields.is_empty()).collect();
         conflicts.sort_by(|a, b| a.manager.cmp(&b.manager));
         conflicts
     }
 
     /// Removes these fields from all managers.
-    fn release(&mut self, written: &FieldSet, removed: &FieldSet) {
+    fn revoke_ownership(&mut self, written: &FieldSet, removed: &FieldSet) {
         for entry in &mut self.0 {
             entry.fields.subtract(written);
             entry.fields.subtract(removed);
@@ -242,11 +250,11 @@ impl Managers {
     }
 
     /// Adds fields to a manager.
-    fn grant(&mut self, mut entry: Entry, fields: FieldSet) {
-        match self.0.iter_mut().find(|own| own.is(&entry)) {
-            Some(own) => {
-                own.time = entry.time;
-                own.fields.union(fields);
+    fn grant_ownership(&mut self, mut entry: ManagedFieldsEntry, fields: FieldSet) {
+        match self.0.iter_mut().find(|other| other.is_same_manager(&entry)) {
+            Some(existing) => {
+                existing.time = entry.time;
+                existing.fields.union(fields);
             }
             None => {
                 entry.fields = fields;
@@ -256,24 +264,25 @@ impl Managers {
     }
 
     /// Drops managers without fields, limits the list, and sorts it.
-    fn finish(&mut self) {
+    fn clean_up_and_sort(&mut self) {
         self.0.retain(|entry| !entry.fields.is_empty());
-        self.cap();
-        self.0.sort_by(|a, b| a.order().cmp(&b.order()));
+        self.merge_oldest_updaters();
+        self.0.sort_by(|a, b| a.sort_key().cmp(&b.sort_key()));
     }
 
     /// Merges the oldest `Update` entries of each version down to the limit.
-    fn cap(&mut self) {
-        let is_updater = |entry: &Entry| entry.operation == Operation::Update;
+    fn merge_oldest_updaters(&mut self) {
+        let is_updater = |entry: &ManagedFieldsEntry| entry.operation == Operation::Update;
         let updaters = self.0.iter().filter(|entry| is_updater(entry)).count();
         let mut excess = updaters.saturating_sub(MAX_UPDATERS);
         if excess == 0 {
             return;
         }
         // An entry from an earlier merge comes first, so that a version gets no second one.
-        self.0
-            .sort_by_cached_key(|it| (it.manager != ANCIENT, it.time.clone(), it.manager.clone()));
-        let mut oldest: BTreeMap<String, Vec<Entry>> = BTreeMap::new();
+        self.0.sort_by_cached_key(|entry| {
+            (entry.manager != ANCIENT_CHANGES_MANAGER, entry.time.clone(), entry.manager.clone())
+        });
+        let mut oldest: BTreeMap<String, Vec<ManagedFieldsEntry>> = BTreeMap::new();
         for entry in std::mem::take(&mut self.0) {
             if excess > 0 && is_updater(&entry) {
                 let of_version = oldest.entry(entry.api_version.clone()).or_default();
@@ -288,7 +297,7 @@ impl Managers {
             if !older.is_empty() {
                 let fields = older.into_iter().map(|entry| entry.fields).collect();
                 newest.fields.union(FieldSet::union_of(fields));
-                ANCIENT.clone_into(&mut newest.manager);
+                ANCIENT_CHANGES_MANAGER.clone_into(&mut newest.manager);
                 newest.subresource.clear();
             }
             self.0.push(newest);
@@ -296,9 +305,9 @@ impl Managers {
     }
 }
 
-fn canonical(object: &Value, of: Type<'_>) -> Value {
+fn canonical_copy(object: &Value, object_type: Type<'_>) -> Value {
     let mut object = object.clone();
-    let (part, shape) = match of {
+    let (part, shape) = match object_type {
         Type::BuiltIn(shape) => (Some(&mut object), Some(shape)),
         // Only the metadata of a custom object has a built-in type.
         Type::Custom(_) => (object.get_mut("metadata"), Struct::named("meta.v1.ObjectMeta")),
@@ -313,28 +322,35 @@ fn canonical(object: &Value, of: Type<'_>) -> Value {
 
 /// The fields of an applier's last configuration that have no owner now. The
 /// owner of anything below a field of a type owns that field, too.
-fn dropped(last: &FieldSet, owned: &FieldSet, of: Type<'_>) -> FieldSet {
-    fn walk(last: &FieldSet, owned: Option<&FieldSet>, tree: Tree<'_>) -> FieldSet {
-        let children = last.children.iter().map(|(element, last)| {
+fn dropped_fields(previous: &FieldSet, owned: &FieldSet, object_type: Type<'_>) -> FieldSet {
+    fn collect_dropped(
+        previous: &FieldSet,
+        owned: Option<&FieldSet>,
+        tree: OwnershipTree<'_>,
+    ) -> FieldSet {
+        let children = previous.children.iter().map(|(element, previous)| {
             let owned = owned.and_then(|owned| owned.child(element));
-            let is_field = match element {
-                super::Element::Field(name) => tree.member(name).is_some_and(|m| m.declared),
+            let is_declared_field = match element {
+                super::Element::Field(name) => {
+                    tree.find_member(name).is_some_and(|member| member.is_declared)
+                }
                 _ => false,
             };
-            let has = |set: &FieldSet| set.member || (is_field && !set.children.is_empty());
-            let gone = if has(last) && !owned.is_some_and(has) {
+            let is_owned_in =
+                |set: &FieldSet| set.is_member || (is_declared_field && !set.children.is_empty());
+            let dropped = if is_owned_in(previous) && !owned.is_some_and(is_owned_in) {
                 FieldSet::LEAF
             } else {
-                walk(last, owned, tree.below(element))
+                collect_dropped(previous, owned, tree.child_tree(element))
             };
-            (element.clone(), gone)
+            (element.clone(), dropped)
         });
-        FieldSet::node(false, children)
+        FieldSet::from_children(false, children)
     }
-    walk(last, Some(owned), Tree::of_object(of))
+    collect_dropped(previous, Some(owned), OwnershipTree::of_object(object_type))
 }
 
-impl Entry {
+impl ManagedFieldsEntry {
     fn parse(entry: &Value) -> Option<Self> {
         let text = |key: &str| entry.get(key).and_then(Value::as_str).unwrap_or_default();
         if text("fieldsType") != "FieldsV1" || text("apiVersion").is_empty() {
@@ -343,7 +359,7 @@ impl Entry {
         let fields = match entry.get("fieldsV1") {
             // The root is no path, so `{}` is the empty set.
             None | Some(Value::Null) => FieldSet::default(),
-            Some(fields) => FieldSet { member: false, ..FieldSet::parse(fields)? },
+            Some(fields) => FieldSet { is_member: false, ..FieldSet::parse(fields)? },
         };
         Some(Self {
             manager: text("manager").to_owned(),
@@ -355,17 +371,17 @@ impl Entry {
             api_version: text("apiVersion").to_owned(),
             time: Some(text("time")).filter(|time| !time.is_empty()).map(str::to_owned),
             subresource: text("subresource").to_owned(),
-            fields: renamed::to_stored(fields, text("apiVersion")),
+            fields: renamed::to_stored_names(fields, text("apiVersion")),
         })
     }
 
     /// The key by which the list is sorted.
-    fn order(&self) -> (Operation, Option<&str>, &str, &str, &str) {
+    fn sort_key(&self) -> (Operation, Option<&str>, &str, &str, &str) {
         (self.operation, self.time.as_deref(), &self.manager, &self.api_version, &self.subresource)
     }
 
     /// Whether two entries belong to the same manager.
-    fn is(&self, other: &Self) -> bool {
+    fn is_same_manager(&self, other: &Self) -> bool {
         self.identity() == other.identity()
     }
 
@@ -377,7 +393,7 @@ impl Entry {
 }
 
 /// The form in messages: `"kubectl-edit" using apps/v1`.
-impl fmt::Display for Entry {
+impl fmt::Display for ManagedFieldsEntry {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:?}", self.manager)?;
         if !self.subresource.is_empty() {
@@ -396,7 +412,7 @@ impl Serialize for Managers {
     }
 }
 
-impl Serialize for Entry {
+impl Serialize for ManagedFieldsEntry {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut map = serializer.serialize_map(None)?;
         if !self.manager.is_empty() {
@@ -412,7 +428,10 @@ impl Serialize for Entry {
             map.serialize_entry("time", time)?;
         }
         map.serialize_entry("fieldsType", "FieldsV1")?;
-        map.serialize_entry("fieldsV1", &renamed::from_stored(&self.fields, &self.api_version))?;
+        map.serialize_entry(
+            "fieldsV1",
+            &renamed::from_stored_names(&self.fields, &self.api_version),
+        )?;
         if !self.subresource.is_empty() {
             map.serialize_entry("subresource", &self.subresource)?;
         }

@@ -4,136 +4,151 @@ use std::collections::BTreeMap;
 
 use serde_json::Value;
 
-use super::tree::Tree;
+use super::tree::OwnershipTree;
 use super::{Element, FieldSet, Type};
 
 /// Merges a configuration into an object without removing anything. Lists keep
 /// the object's order unless the configuration has another one.
-pub(super) fn merge(live: Value, config: &Value, object: Type<'_>) -> Value {
-    walk(live, config, Tree::of_object(object))
+pub(super) fn merge_configuration(live: Value, config: &Value, object: Type<'_>) -> Value {
+    merge_value(live, config, OwnershipTree::of_object(object))
 }
 
-pub(super) fn walk(live: Value, config: &Value, tree: Tree<'_>) -> Value {
+pub(super) fn merge_value(live: Value, config: &Value, tree: OwnershipTree<'_>) -> Value {
     match (tree, live, config) {
         (
-            Tree::Struct(_) | Tree::Schema(..) | Tree::Map(_) | Tree::Any,
+            OwnershipTree::Struct(_)
+            | OwnershipTree::Schema(..)
+            | OwnershipTree::Map(_)
+            | OwnershipTree::Any,
             Value::Object(mut live),
             Value::Object(new),
         ) => {
             for (name, config) in new {
-                let below = tree.member(name).map_or(Tree::Any, |member| member.tree);
+                let child_tree =
+                    tree.find_member(name).map_or(OwnershipTree::Any, |member| member.tree);
                 let merged = match live.remove(name) {
-                    Some(live) => walk(live, config, below),
+                    Some(live) => merge_value(live, config, child_tree),
                     None => config.clone(),
                 };
                 live.insert(name.clone(), merged);
             }
             Value::Object(live)
         }
-        (Tree::Keyed(..) | Tree::Set | Tree::Items(_), Value::Array(live), Value::Array(new)) => {
-            Value::Array(items(live, new, tree))
-        }
+        (
+            OwnershipTree::Keyed(..) | OwnershipTree::Set | OwnershipTree::Items(_),
+            Value::Array(live),
+            Value::Array(new),
+        ) => Value::Array(merge_list_items(live, new, tree)),
         // A null for a non-empty object leaves the object as it is.
-        (Tree::Struct(_) | Tree::Schema(..) | Tree::Map(_), Value::Object(live), Value::Null)
-            if !live.is_empty() =>
-        {
-            Value::Object(live)
-        }
-        (Tree::Keyed(..) | Tree::Set | Tree::Items(_), Value::Array(live), Value::Null)
-            if !live.is_empty() =>
-        {
-            Value::Array(live)
-        }
+        (
+            OwnershipTree::Struct(_) | OwnershipTree::Schema(..) | OwnershipTree::Map(_),
+            Value::Object(live),
+            Value::Null,
+        ) if !live.is_empty() => Value::Object(live),
+        (
+            OwnershipTree::Keyed(..) | OwnershipTree::Set | OwnershipTree::Items(_),
+            Value::Array(live),
+            Value::Null,
+        ) if !live.is_empty() => Value::Array(live),
         (_, _, config) => config.clone(),
     }
 }
 
 /// Merges lists by item. The configuration orders its own items. Items that
 /// only the object has keep their place before the next common item.
-fn items(live: Vec<Value>, config: &[Value], tree: Tree<'_>) -> Vec<Value> {
-    let identify = |item: &Value| tree.identify(item).ok();
-    let wanted: Vec<Option<Element>> = config.iter().map(identify).collect();
-    let order: Vec<Option<Element>> = live.iter().map(identify).collect();
-    let has: BTreeMap<&Element, ()> = wanted.iter().flatten().map(|e| (e, ())).collect();
-    let mut held: BTreeMap<Element, Value> = BTreeMap::new();
-    let mut rest: Vec<Option<Value>> = Vec::with_capacity(live.len());
-    for (element, item) in order.iter().zip(live) {
+fn merge_list_items(live: Vec<Value>, config: &[Value], tree: OwnershipTree<'_>) -> Vec<Value> {
+    let identify = |item: &Value| tree.identify_item(item).ok();
+    let config_ids: Vec<Option<Element>> = config.iter().map(identify).collect();
+    let live_ids: Vec<Option<Element>> = live.iter().map(identify).collect();
+    let in_config: BTreeMap<&Element, ()> =
+        config_ids.iter().flatten().map(|element| (element, ())).collect();
+    let mut shared_items: BTreeMap<Element, Value> = BTreeMap::new();
+    let mut live_only_items: Vec<Option<Value>> = Vec::with_capacity(live.len());
+    for (element, item) in live_ids.iter().zip(live) {
         match element {
             // The first of several items with the same key is merged.
-            Some(element) if has.contains_key(element) => {
-                held.entry(element.clone()).or_insert(item);
-                rest.push(None);
+            Some(element) if in_config.contains_key(element) => {
+                shared_items.entry(element.clone()).or_insert(item);
+                live_only_items.push(None);
             }
-            _ => rest.push(Some(item)),
+            _ => live_only_items.push(Some(item)),
         }
     }
-    let shared: Vec<&Element> =
-        wanted.iter().flatten().filter(|element| held.contains_key(element)).collect();
-    let mut shared = shared.into_iter().peekable();
-    let mut merged = Vec::with_capacity(rest.len() + config.len());
-    let mut at = 0;
-    for (element, item) in wanted.iter().zip(config) {
+    let shared_ids: Vec<&Element> =
+        config_ids.iter().flatten().filter(|element| shared_items.contains_key(element)).collect();
+    let mut shared_ids = shared_ids.into_iter().peekable();
+    let mut merged = Vec::with_capacity(live_only_items.len() + config.len());
+    let mut live_index = 0;
+    for (element, item) in config_ids.iter().zip(config) {
         // Copies the object's items up to the next common one.
-        while at < rest.len()
-            && (rest[at].is_some() || order[at].as_ref() != shared.peek().copied())
+        while live_index < live_only_items.len()
+            && (live_only_items[live_index].is_some()
+                || live_ids[live_index].as_ref() != shared_ids.peek().copied())
         {
-            merged.extend(rest[at].take());
-            at += 1;
+            merged.extend(live_only_items[live_index].take());
+            live_index += 1;
         }
-        let live = element.as_ref().and_then(|element| held.remove(element));
-        if element.is_some() && element.as_ref() == shared.peek().copied() {
-            if order.get(at) == Some(element) {
-                at += 1;
+        let live = element.as_ref().and_then(|element| shared_items.remove(element));
+        if element.is_some() && element.as_ref() == shared_ids.peek().copied() {
+            if live_ids.get(live_index) == Some(element) {
+                live_index += 1;
             }
-            shared.next();
+            shared_ids.next();
         }
         merged.push(match live {
-            Some(live) => walk(live, item, tree.item()),
+            Some(live) => merge_value(live, item, tree.item_tree()),
             None => item.clone(),
         });
     }
-    merged.extend(rest.into_iter().skip(at).flatten());
+    merged.extend(live_only_items.into_iter().skip(live_index).flatten());
     merged
 }
 
 /// Removes the fields of the set from the object, each with everything below
 /// it.
-pub(super) fn remove(value: &mut Value, gone: &FieldSet, object: Type<'_>) {
-    take_out(value, gone, Tree::of_object(object));
+pub(super) fn remove_fields(value: &mut Value, fields: &FieldSet, object: Type<'_>) {
+    remove_from_value(value, fields, OwnershipTree::of_object(object));
 }
 
-fn take_out(value: &mut Value, gone: &FieldSet, tree: Tree<'_>) {
+fn remove_from_value(value: &mut Value, fields: &FieldSet, tree: OwnershipTree<'_>) {
     match (tree, value) {
-        (Tree::Struct(_) | Tree::Schema(..) | Tree::Map(_) | Tree::Any, Value::Object(map)) => {
-            for (element, gone) in &gone.children {
+        (
+            OwnershipTree::Struct(_)
+            | OwnershipTree::Schema(..)
+            | OwnershipTree::Map(_)
+            | OwnershipTree::Any,
+            Value::Object(map),
+        ) => {
+            for (element, fields) in &fields.children {
                 let Element::Field(name) = element else { continue };
-                if gone.member {
+                if fields.is_member {
                     map.remove(&**name);
                 } else if let Some(value) = map.get_mut(&**name) {
-                    let below = tree.below(element);
-                    take_out(value, gone, below);
-                    null_if_empty(value, below);
+                    let child_tree = tree.child_tree(element);
+                    remove_from_value(value, fields, child_tree);
+                    null_if_empty(value, child_tree);
                 }
             }
         }
-        (Tree::Keyed(..) | Tree::Set | Tree::Items(_), Value::Array(items)) => {
-            items.retain_mut(|item| {
-                let Ok(element) = tree.identify(item) else { return true };
-                let Some(gone) = gone.child(&element) else { return true };
-                if !gone.member {
-                    take_out(item, gone, tree.item());
-                }
-                !gone.member
-            })
-        }
+        (
+            OwnershipTree::Keyed(..) | OwnershipTree::Set | OwnershipTree::Items(_),
+            Value::Array(items),
+        ) => items.retain_mut(|item| {
+            let Ok(element) = tree.identify_item(item) else { return true };
+            let Some(fields) = fields.child(&element) else { return true };
+            if !fields.is_member {
+                remove_from_value(item, fields, tree.item_tree());
+            }
+            !fields.is_member
+        }),
         _ => {}
     }
 }
 
 /// A nullable field that has lost all its content becomes `null`. That is how an applier's
 /// `null` takes effect.
-fn null_if_empty(value: &mut Value, tree: Tree<'_>) {
-    let (Tree::Schema(schema, _) | Tree::Items(schema)) = tree else { return };
+fn null_if_empty(value: &mut Value, tree: OwnershipTree<'_>) {
+    let (OwnershipTree::Schema(schema, _) | OwnershipTree::Items(schema)) = tree else { return };
     let is_empty = value.as_object().is_some_and(|map| map.is_empty())
         || value.as_array().is_some_and(Vec::is_empty);
     if schema.nullable && is_empty {

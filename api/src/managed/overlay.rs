@@ -3,42 +3,53 @@
 
 use serde_json::Value;
 
-use super::tree::Tree;
+use super::tree::OwnershipTree;
 use super::{Type, check, merge};
 
-/// Merges a configuration into an object without removing anything. `of` is `None` for an
+/// Merges a configuration into an object without removing anything. `object_type` is `None` for an
 /// object of an unknown type. The errors are upstream's.
-pub fn overlay(object: Value, config: &Value, of: Option<Type<'_>>) -> Result<Value, String> {
-    let Some(of) = of else { return Ok(merge::walk(object, config, Tree::Any)) };
-    check(config, of)
+pub fn overlay(
+    object: Value,
+    config: &Value,
+    object_type: Option<Type<'_>>,
+) -> Result<Value, String> {
+    let Some(object_type) = object_type else {
+        return Ok(merge::merge_value(object, config, OwnershipTree::Any));
+    };
+    check(config, object_type)
         .map_err(|why| format!("failed to convert patch object to typed object: {why}"))?;
-    let mut replaced = Vec::new();
-    find_replaced(config, Tree::of_object(of), "", &mut replaced);
-    if !replaced.is_empty() {
+    let mut atomic_paths = Vec::new();
+    collect_atomic_paths(config, OwnershipTree::of_object(object_type), "", &mut atomic_paths);
+    if !atomic_paths.is_empty() {
         return Err(format!(
             "invalid ApplyConfiguration: may not mutate atomic arrays, maps or structs: {}",
-            replaced.join(", ")
+            atomic_paths.join(", ")
         ));
     }
-    Ok(merge::merge(object, config, of))
+    Ok(merge::merge_configuration(object, config, object_type))
 }
 
 /// Finds the lists and objects that can only be replaced as a whole. A policy would drop
 /// what is in them without having seen it.
-fn find_replaced(config: &Value, tree: Tree<'_>, path: &str, found: &mut Vec<String>) {
+fn collect_atomic_paths(
+    config: &Value,
+    tree: OwnershipTree<'_>,
+    path: &str,
+    paths: &mut Vec<String>,
+) {
     match (tree, config) {
-        (Tree::Leaf, Value::Array(_) | Value::Object(_)) => found.push(path.to_owned()),
+        (OwnershipTree::Leaf, Value::Array(_) | Value::Object(_)) => paths.push(path.to_owned()),
         (_, Value::Object(fields)) => {
             for (name, value) in fields {
-                if let Some(member) = tree.member(name) {
-                    find_replaced(value, member.tree, &format!("{path}.{name}"), found);
+                if let Some(member) = tree.find_member(name) {
+                    collect_atomic_paths(value, member.tree, &format!("{path}.{name}"), paths);
                 }
             }
         }
-        (Tree::Any, _) => {}
+        (OwnershipTree::Any, _) => {}
         (_, Value::Array(items)) => {
             for (index, item) in items.iter().enumerate() {
-                find_replaced(item, tree.item(), &format!("{path}[{index}]"), found);
+                collect_atomic_paths(item, tree.item_tree(), &format!("{path}[{index}]"), paths);
             }
         }
         _ => {}
@@ -54,7 +65,7 @@ mod tests {
 
     #[test]
     fn policies_merge_by_key_and_replace_nothing() {
-        let of = Type::from(Struct::named("apps.v1.Deployment").unwrap());
+        let object_type = Type::from(Struct::named("apps.v1.Deployment").unwrap());
         let object = json!({"spec": {"replicas": 1, "template": {"spec": {"containers": [
             {"name": "a", "image": "a:1"}, {"name": "b", "env": [{"name": "X", "value": "1"}]},
         ]}}}});
@@ -64,7 +75,7 @@ mod tests {
         let merged = overlay(
             object.clone(),
             &container("env", json!([{"name": "Y", "value": "2"}])),
-            Some(of),
+            Some(object_type),
         );
         let containers = &merged.unwrap()["spec"]["template"]["spec"]["containers"];
         assert_eq!(containers[0], json!({"name": "a", "image": "a:1"}));
@@ -87,7 +98,7 @@ mod tests {
                 format!("{untyped}: .spec.replicasx: field not declared in schema"),
             ),
         ] {
-            assert_eq!(overlay(object.clone(), &config, Some(of)), Err(error));
+            assert_eq!(overlay(object.clone(), &config, Some(object_type)), Err(error));
         }
         let any = overlay(json!({"a": {"b": 1}}), &json!({"a": {"c": 2}}), None);
         assert_eq!(any, Ok(json!({"a": {"b": 1, "c": 2}})));

@@ -7,12 +7,12 @@ use std::borrow::Cow;
 
 use super::FieldSet;
 
-type Path = &'static [&'static str];
+type FieldPath = &'static [&'static str];
 
 /// A field of a version, and the stored fields that hold it.
-type Renamed = (Path, &'static [Path]);
+type RenamedField = (FieldPath, &'static [FieldPath]);
 
-const EVENT: &[Renamed] = &[
+const EVENT_RENAMES: &[RenamedField] = &[
     (&["regarding"], &[&["involvedObject"]]),
     (&["note"], &[&["message"]]),
     (&["reportingController"], &[&["reportingComponent"]]),
@@ -22,38 +22,42 @@ const EVENT: &[Renamed] = &[
     (&["deprecatedCount"], &[&["count"]]),
 ];
 
-const TARGET: &str = "scaleTargetRef";
+const SCALE_TARGET: &str = "scaleTargetRef";
 
-const AUTOSCALER: &[Renamed] = &[
+const AUTOSCALER_RENAMES: &[RenamedField] = &[
     (
-        &["spec", TARGET],
-        &[&["spec", TARGET, "apiVersion"], &["spec", TARGET, "kind"], &["spec", TARGET, "name"]],
+        &["spec", SCALE_TARGET],
+        &[
+            &["spec", SCALE_TARGET, "apiVersion"],
+            &["spec", SCALE_TARGET, "kind"],
+            &["spec", SCALE_TARGET, "name"],
+        ],
     ),
     (&["spec", "targetCPUUtilizationPercentage"], &[&["spec", "metrics"]]),
     (&["status", "currentCPUUtilizationPercentage"], &[&["status", "currentMetrics"]]),
 ];
 
-fn renamed(api_version: &str) -> &'static [Renamed] {
+fn renamed_fields_of(api_version: &str) -> &'static [RenamedField] {
     match api_version {
-        "events.k8s.io/v1" => EVENT,
-        "autoscaling/v1" => AUTOSCALER,
+        "events.k8s.io/v1" => EVENT_RENAMES,
+        "autoscaling/v1" => AUTOSCALER_RENAMES,
         _ => &[],
     }
 }
 
-pub(super) fn to_stored(mut fields: FieldSet, api_version: &str) -> FieldSet {
-    for (own, stored) in renamed(api_version) {
-        let taken = fields.take(own);
-        stored.iter().for_each(|path| fields.insert(path, taken.clone()));
+pub(super) fn to_stored_names(mut fields: FieldSet, api_version: &str) -> FieldSet {
+    for (versioned_path, stored_paths) in renamed_fields_of(api_version) {
+        let taken = fields.take(versioned_path);
+        stored_paths.iter().for_each(|path| fields.insert_at_path(path, taken.clone()));
     }
     fields
 }
 
-pub(super) fn from_stored<'a>(fields: &'a FieldSet, api_version: &str) -> Cow<'a, FieldSet> {
+pub(super) fn from_stored_names<'a>(fields: &'a FieldSet, api_version: &str) -> Cow<'a, FieldSet> {
     let mut fields = Cow::Borrowed(fields);
-    for (own, stored) in renamed(api_version) {
-        let taken = stored.iter().map(|path| fields.to_mut().take(path)).collect();
-        fields.to_mut().insert(own, FieldSet::union_of(taken));
+    for (versioned_path, stored_paths) in renamed_fields_of(api_version) {
+        let taken = stored_paths.iter().map(|path| fields.to_mut().take(path)).collect();
+        fields.to_mut().insert_at_path(versioned_path, FieldSet::union_of(taken));
     }
     fields
 }

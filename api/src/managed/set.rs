@@ -13,21 +13,27 @@ use super::Element;
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct FieldSet {
     /// Whether the path to this node is in the set.
-    pub(super) member: bool,
+    pub(super) is_member: bool,
     pub(super) children: Vec<(Element, FieldSet)>,
 }
 
 impl FieldSet {
     /// The set with only the path to the node itself.
-    pub(super) const LEAF: FieldSet = FieldSet { member: true, children: Vec::new() };
+    pub(super) const LEAF: FieldSet = FieldSet { is_member: true, children: Vec::new() };
 
     /// Creates a node from children in any order; empty ones are left out.
-    pub(super) fn node(member: bool, children: impl Iterator<Item = (Element, Self)>) -> Self {
-        Self::sorted(member, children.filter(|(_, child)| !child.is_empty()).collect())
+    pub(super) fn from_children(
+        is_member: bool,
+        children: impl Iterator<Item = (Element, Self)>,
+    ) -> Self {
+        Self::from_unsorted_children(
+            is_member,
+            children.filter(|(_, child)| !child.is_empty()).collect(),
+        )
     }
 
     /// The part of [`Self::node`] that is compiled once, not for each iterator.
-    fn sorted(member: bool, mut children: Vec<(Element, Self)>) -> Self {
+    fn from_unsorted_children(is_member: bool, mut children: Vec<(Element, Self)>) -> Self {
         if !children.is_sorted_by(|a, b| a.0 < b.0) {
             children.sort_by(|a, b| a.0.cmp(&b.0));
             children.dedup_by(|later, first| {
@@ -38,7 +44,7 @@ impl FieldSet {
                 same
             });
         }
-        Self { member, children }
+        Self { is_member, children }
     }
 
     /// Parses `fieldsV1`; `None` if it is malformed.
@@ -52,32 +58,33 @@ impl FieldSet {
     }
 
     fn parse_node(map: &Map<String, Value>) -> Option<Self> {
-        let mut member = false;
+        let mut is_member = false;
         let mut children = Vec::with_capacity(map.len());
         for (text, fields) in map {
             if text == "." {
-                member = true;
+                is_member = true;
                 continue;
             }
             children.push((Element::parse(text)?, Self::parse(fields)?));
         }
-        Some(Self::node(member, children.into_iter()))
+        Some(Self::from_children(is_member, children.into_iter()))
     }
 
     /// Whether the set has no paths.
     pub fn is_empty(&self) -> bool {
-        !self.member && self.children.is_empty()
+        !self.is_member && self.children.is_empty()
     }
 
     /// The subset below an element.
     pub fn child(&self, element: &Element) -> Option<&Self> {
-        let at = self.children.binary_search_by(|(have, _)| have.cmp(element)).ok()?;
-        Some(&self.children[at].1)
+        let index =
+            self.children.binary_search_by(|(child_element, _)| child_element.cmp(element)).ok()?;
+        Some(&self.children[index].1)
     }
 
     /// Adds all paths of `other`.
     pub fn union(&mut self, other: Self) {
-        self.member |= other.member;
+        self.is_member |= other.is_member;
         if other.children.is_empty() {
             return;
         }
@@ -85,22 +92,22 @@ impl FieldSet {
             self.children = other.children;
             return;
         }
-        let mine = std::mem::take(&mut self.children);
-        self.children.reserve(mine.len().max(other.children.len()));
-        let mut mine = mine.into_iter().peekable();
-        let mut theirs = other.children.into_iter().peekable();
+        let left = std::mem::take(&mut self.children);
+        self.children.reserve(left.len().max(other.children.len()));
+        let mut left = left.into_iter().peekable();
+        let mut right = other.children.into_iter().peekable();
         loop {
-            let order = match (mine.peek(), theirs.peek()) {
-                (Some(mine), Some(theirs)) => mine.0.cmp(&theirs.0),
+            let order = match (left.peek(), right.peek()) {
+                (Some(left), Some(right)) => left.0.cmp(&right.0),
                 (Some(_), None) => Ordering::Less,
                 (None, Some(_)) => Ordering::Greater,
                 (None, None) => return,
             };
-            let mut next = if order.is_gt() { theirs.next() } else { mine.next() };
+            let mut next = if order.is_gt() { right.next() } else { left.next() };
             if order.is_eq()
-                && let (Some((_, next)), Some((_, theirs))) = (&mut next, theirs.next())
+                && let (Some((_, next)), Some((_, right_child))) = (&mut next, right.next())
             {
-                next.union(theirs);
+                next.union(right_child);
             }
             self.children.extend(next);
         }
@@ -118,24 +125,24 @@ impl FieldSet {
 
     /// Removes the subset at a path of fields, and returns it.
     pub fn take(&mut self, path: &[&'static str]) -> Self {
-        let Some((name, rest)) = path.split_first() else { return std::mem::take(self) };
+        let Some((name, remaining_path)) = path.split_first() else { return std::mem::take(self) };
         let field = Element::Field((*name).into());
         let child = self.children.iter_mut().find(|(element, _)| *element == field);
-        let taken = child.map(|(_, child)| child.take(rest)).unwrap_or_default();
+        let taken = child.map(|(_, child)| child.take(remaining_path)).unwrap_or_default();
         self.children.retain(|(_, child)| !child.is_empty());
         taken
     }
 
     /// Adds a set below a path of fields.
-    pub(super) fn insert(&mut self, path: &[&'static str], set: Self) {
+    pub(super) fn insert_at_path(&mut self, path: &[&'static str], set: Self) {
         self.union(path.iter().rfold(set, |set, name| {
-            Self::node(false, [(Element::Field((*name).into()), set)].into_iter())
+            Self::from_children(false, [(Element::Field((*name).into()), set)].into_iter())
         }));
     }
 
     /// Removes the paths of `other`, but not the paths below them.
     pub fn subtract(&mut self, other: &Self) {
-        self.member &= !other.member;
+        self.is_member &= !other.is_member;
         if other.children.is_empty() {
             return;
         }
@@ -152,18 +159,19 @@ impl FieldSet {
         let children = self.children.iter().filter_map(|(element, child)| {
             Some((element.clone(), child.intersection(other.child(element)?)))
         });
-        Self::node(self.member && other.member, children)
+        Self::from_children(self.is_member && other.is_member, children)
     }
 
     /// Removes a field and everything below it.
     pub fn remove_field(&mut self, name: &str) {
-        self.children.retain(|(element, _)| !matches!(element, Element::Field(own) if own == name));
+        self.children
+            .retain(|(element, _)| !matches!(element, Element::Field(field) if field == name));
     }
 
     /// Number of paths in the set.
     pub fn len(&self) -> usize {
         let below: usize = self.children.iter().map(|(_, child)| child.len()).sum();
-        usize::from(self.member) + below
+        usize::from(self.is_member) + below
     }
 
     /// The paths as in messages, such as `.spec.replicas`, up to a total length
@@ -171,24 +179,29 @@ impl FieldSet {
     /// can be much longer than the request.
     pub fn paths(&self, bytes: usize) -> Vec<String> {
         let mut paths = Vec::new();
-        self.collect(&mut String::new(), bytes, &mut paths);
+        self.collect_paths(&mut String::new(), bytes, &mut paths);
         paths
     }
 
     /// Adds paths while they fit. Returns the room left, `None` if there is none.
-    fn collect(&self, path: &mut String, room: usize, paths: &mut Vec<String>) -> Option<usize> {
-        let mut room = room;
-        if self.member {
-            room = room.checked_sub(path.len())?;
+    fn collect_paths(
+        &self,
+        path: &mut String,
+        bytes_left: usize,
+        paths: &mut Vec<String>,
+    ) -> Option<usize> {
+        let mut bytes_left = bytes_left;
+        if self.is_member {
+            bytes_left = bytes_left.checked_sub(path.len())?;
             paths.push(path.clone());
         }
         for (element, child) in &self.children {
-            let length = path.len();
+            let path_length = path.len();
             path.push_str(&element.to_string());
-            room = child.collect(path, room, paths)?;
-            path.truncate(length);
+            bytes_left = child.collect_paths(path, bytes_left, paths)?;
+            path.truncate(path_length);
         }
-        Some(room)
+        Some(bytes_left)
     }
 }
 
@@ -196,9 +209,10 @@ impl FieldSet {
 /// key `.` if its own path is in the set.
 impl Serialize for FieldSet {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let dot = self.member && !self.children.is_empty();
-        let mut map = serializer.serialize_map(Some(self.children.len() + usize::from(dot)))?;
-        if dot {
+        let needs_dot_key = self.is_member && !self.children.is_empty();
+        let mut map =
+            serializer.serialize_map(Some(self.children.len() + usize::from(needs_dot_key)))?;
+        if needs_dot_key {
             map.serialize_entry(".", &Value::Object(Map::new()))?;
         }
         for (element, child) in &self.children {
@@ -217,7 +231,7 @@ mod tests {
 
     const ALL: usize = usize::MAX;
 
-    fn set(fields: Value) -> FieldSet {
+    fn parse_set(fields: Value) -> FieldSet {
         FieldSet::parse(&fields).unwrap()
     }
 
@@ -225,7 +239,7 @@ mod tests {
     fn sets_are_parsed_and_serialized() {
         let fields = json!({"f:metadata": {"f:labels": {".": {}, "f:a": {}}},
             "f:spec": {"f:ports": {"k:{\"port\":80,\"protocol\":\"TCP\"}": {".": {}, "f:port": {}}}}});
-        let read = set(fields.clone());
+        let read = parse_set(fields.clone());
         assert_eq!(serde_json::to_value(&read).unwrap(), fields);
         assert_eq!(
             read.paths(ALL),
@@ -238,7 +252,7 @@ mod tests {
         );
         // The same keys in another order are the same item.
         let other = json!({"k:{\"b\":1,\"a\":2}": {"f:x": {}}, "k:{\"a\":2,\"b\":1}": {"f:y": {}}});
-        assert_eq!(set(other).paths(ALL), ["[a=2,b=1].x", "[a=2,b=1].y"]);
+        assert_eq!(parse_set(other).paths(ALL), ["[a=2,b=1].x", "[a=2,b=1].y"]);
         for fields in [json!([]), json!({"spec": {}}), json!({"f:a": 1}), json!({"f:a": {"x": {}}})]
         {
             assert_eq!(FieldSet::parse(&fields), None, "{fields}");
@@ -248,7 +262,7 @@ mod tests {
     #[test]
     fn listed_paths_have_a_length_limit() {
         let long = format!("f:{}", "x".repeat(1000));
-        let set = set(json!({long: {"f:a": {}, "f:b": {}, "f:c": {}}}));
+        let set = parse_set(json!({long: {"f:a": {}, "f:b": {}, "f:c": {}}}));
         assert_eq!(set.len(), 3);
         assert_eq!(set.paths(2500).len(), 2);
         assert_eq!(set.paths(10).len(), 0);
@@ -256,13 +270,13 @@ mod tests {
 
     #[test]
     fn differences_leave_no_empty_nodes() {
-        let mut a = set(json!({"f:a": {"f:b": {}, "f:c": {"f:d": {}}}}));
-        a.subtract(&set(json!({"f:a": {"f:c": {"f:d": {}}}})));
-        assert_eq!(a, set(json!({"f:a": {"f:b": {}}})));
+        let mut a = parse_set(json!({"f:a": {"f:b": {}, "f:c": {"f:d": {}}}}));
+        a.subtract(&parse_set(json!({"f:a": {"f:c": {"f:d": {}}}})));
+        assert_eq!(a, parse_set(json!({"f:a": {"f:b": {}}})));
         // Removing a path keeps the paths below it.
-        a.subtract(&set(json!({"f:a": {}})));
+        a.subtract(&parse_set(json!({"f:a": {}})));
         assert_eq!(a.paths(ALL), [".a.b"]);
-        a.subtract(&set(json!({"f:a": {".": {}, "f:b": {}}})));
+        a.subtract(&parse_set(json!({"f:a": {".": {}, "f:b": {}}})));
         assert!(a.is_empty());
     }
 
@@ -273,7 +287,7 @@ mod tests {
             (any::<bool>(), prop::collection::vec((name, inner), 1..4)).prop_map(
                 |(member, kids)| {
                     let kids = kids.into_iter().map(|(e, kid)| (Element::parse(e).unwrap(), kid));
-                    FieldSet::node(member, kids)
+                    FieldSet::from_children(member, kids)
                 },
             )
         })

@@ -9,7 +9,7 @@ use crate::shape::{Shape, Struct};
 const T1: &str = "2026-01-01T00:00:01Z";
 const T2: &str = "2026-01-01T00:00:02Z";
 
-fn shape(name: &str) -> &'static Struct {
+fn struct_named(name: &str) -> &'static Struct {
     Struct::named(name).unwrap()
 }
 
@@ -18,7 +18,7 @@ fn writer<'a>(manager: &'a str, now: &'a str) -> Writer<'a> {
 }
 
 /// The managers as `manager operation: paths`.
-fn owners(managers: &Managers) -> Vec<String> {
+fn owner_lines(managers: &Managers) -> Vec<String> {
     let list = serde_json::to_value(managers).unwrap();
     let entries = list.as_array().unwrap().iter().map(|entry| {
         let fields = FieldSet::parse(&entry["fieldsV1"]).unwrap();
@@ -28,25 +28,25 @@ fn owners(managers: &Managers) -> Vec<String> {
     entries.collect()
 }
 
-fn apply(
+fn apply_config_map(
     managers: &mut Managers,
     live: &Value,
     manager: &str,
     config: Value,
 ) -> Result<Value, Vec<String>> {
-    let map = shape("core.v1.ConfigMap");
+    let map = struct_named("core.v1.ConfigMap");
     managers
         .apply(live, &config, map, &writer(manager, T2), false)
-        .map_err(|conflicts| shown(&conflicts))
+        .map_err(|conflicts| conflict_lines(&conflicts))
 }
 
 /// Conflicts as `MANAGER PATH…`.
-fn shown(conflicts: &[Conflict]) -> Vec<String> {
+fn conflict_lines(conflicts: &[Conflict]) -> Vec<String> {
     let show = |c: &Conflict| format!("{} {}", c.manager, c.fields.paths(usize::MAX).join(" "));
     conflicts.iter().map(show).collect()
 }
 
-fn map(data: Value) -> Value {
+fn config_map_with(data: Value) -> Value {
     json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "m"}, "data": data})
 }
 
@@ -57,13 +57,15 @@ fn only_the_owner_sets_a_nullable_field_to_null() {
         "l": {"type": "array", "nullable": true, "x-kubernetes-list-type": "set",
             "items": {"type": "integer"}},
     }}));
-    let of = Type::Custom(&schema);
+    let object_type = Type::Custom(&schema);
     let full = json!({"o": {"a": 1}, "l": [1]});
     let nulls = json!({"o": null, "l": null});
     for (manager, expected) in [("owner", &nulls), ("other", &full)] {
         let mut managers = Managers::default();
-        let live = managers.apply(&json!({}), &full, of, &writer("owner", T1), false).unwrap();
-        let applied = managers.apply(&live, &nulls, of, &writer(manager, T2), false).unwrap();
+        let live =
+            managers.apply(&json!({}), &full, object_type, &writer("owner", T1), false).unwrap();
+        let applied =
+            managers.apply(&live, &nulls, object_type, &writer(manager, T2), false).unwrap();
         assert_eq!(applied, *expected, "{manager}");
     }
 }
@@ -83,7 +85,7 @@ fn the_creator_owns_all_fields() {
         "status": {"replicas": 1},
     });
     let mut managers = Managers::default();
-    managers.create(&deployment, shape("apps.v1.Deployment"), &writer("m", T1), |set| {
+    managers.create(&deployment, struct_named("apps.v1.Deployment"), &writer("m", T1), |set| {
         set.remove_field("status");
     });
     let written = serde_json::to_value(&managers).unwrap();
@@ -103,9 +105,9 @@ fn the_creator_owns_all_fields() {
 
 #[test]
 fn an_update_owns_the_fields_it_changes() {
-    let old = map(json!({"a": "1", "b": "1", "c": "1"}));
-    let new = map(json!({"a": "2", "b": "1", "d": "1"}));
-    let config_map = shape("core.v1.ConfigMap");
+    let old = config_map_with(json!({"a": "1", "b": "1", "c": "1"}));
+    let new = config_map_with(json!({"a": "2", "b": "1", "d": "1"}));
+    let config_map = struct_named("core.v1.ConfigMap");
     let mut managers = Managers::default();
     managers.create(&old, config_map, &writer("first", T1), |_| {});
     let before = managers.clone();
@@ -113,7 +115,7 @@ fn an_update_owns_the_fields_it_changes() {
     assert_eq!(managers, before, "nothing changed, so nobody took anything");
     managers.update(compare(&old, &new, config_map), &writer("second", T2));
     assert_eq!(
-        owners(&managers),
+        owner_lines(&managers),
         ["first Update: .data .data.b", "second Update: .data.a .data.d"]
     );
     // An untracked object stays untracked.
@@ -126,63 +128,83 @@ fn an_update_owns_the_fields_it_changes() {
 fn an_applier_owns_the_fields_of_its_configuration() {
     let mut managers = Managers::default();
     let live = json!({});
-    let one = apply(&mut managers, &live, "one", map(json!({"a": "1", "b": "1"}))).unwrap();
-    assert_eq!(one["data"], json!({"a": "1", "b": "1"}));
-    assert_eq!(owners(&managers), ["one Apply: .data.a .data.b"]);
+    let first_applied =
+        apply_config_map(&mut managers, &live, "one", config_map_with(json!({"a": "1", "b": "1"})))
+            .unwrap();
+    assert_eq!(first_applied["data"], json!({"a": "1", "b": "1"}));
+    assert_eq!(owner_lines(&managers), ["one Apply: .data.a .data.b"]);
 
     // Equal values are shared, different ones are a conflict.
-    let shared = apply(&mut managers, &one, "two", map(json!({"a": "1", "c": "1"}))).unwrap();
-    assert_eq!(owners(&managers), ["one Apply: .data.a .data.b", "two Apply: .data.a .data.c"]);
+    let shared = apply_config_map(
+        &mut managers,
+        &first_applied,
+        "two",
+        config_map_with(json!({"a": "1", "c": "1"})),
+    )
+    .unwrap();
+    assert_eq!(
+        owner_lines(&managers),
+        ["one Apply: .data.a .data.b", "two Apply: .data.a .data.c"]
+    );
     let before = managers.clone();
-    let refused = apply(&mut managers, &shared, "two", map(json!({"a": "2", "c": "1"})));
+    let refused = apply_config_map(
+        &mut managers,
+        &shared,
+        "two",
+        config_map_with(json!({"a": "2", "c": "1"})),
+    );
     assert_eq!(refused, Err(vec!["\"one\" .data.a".to_owned()]));
     assert_eq!(managers, before, "a refusal changes nothing");
 
     // A field is removed when its last owner drops it.
-    let kept = apply(&mut managers, &shared, "one", map(json!({"b": "1"}))).unwrap();
-    assert_eq!(kept["data"], json!({"a": "1", "b": "1", "c": "1"}));
-    let gone = apply(&mut managers, &kept, "two", map(json!({"c": "1"}))).unwrap();
-    assert_eq!(gone["data"], json!({"b": "1", "c": "1"}));
-    assert_eq!(owners(&managers), ["one Apply: .data.b", "two Apply: .data.c"]);
+    let still_owned =
+        apply_config_map(&mut managers, &shared, "one", config_map_with(json!({"b": "1"})))
+            .unwrap();
+    assert_eq!(still_owned["data"], json!({"a": "1", "b": "1", "c": "1"}));
+    let after_removal =
+        apply_config_map(&mut managers, &still_owned, "two", config_map_with(json!({"c": "1"})))
+            .unwrap();
+    assert_eq!(after_removal["data"], json!({"b": "1", "c": "1"}));
+    assert_eq!(owner_lines(&managers), ["one Apply: .data.b", "two Apply: .data.c"]);
 }
 
 #[test]
 fn force_takes_fields_over() {
-    let config_map = shape("core.v1.ConfigMap");
-    let live = map(json!({"a": "1", "b": "1"}));
+    let config_map = struct_named("core.v1.ConfigMap");
+    let live = config_map_with(json!({"a": "1", "b": "1"}));
     let mut managers = Managers::default();
     managers.create(&live, config_map, &writer("edit", T1), |_| {});
-    let config = map(json!({"a": "2"}));
-    let refused = apply(&mut managers, &live, "me", config.clone());
+    let config = config_map_with(json!({"a": "2"}));
+    let refused = apply_config_map(&mut managers, &live, "me", config.clone());
     assert_eq!(refused, Err(vec!["\"edit\" using v1 .data.a".to_owned()]));
     let forced = managers.apply(&live, &config, config_map, &writer("me", T2), true).unwrap();
     assert_eq!(forced["data"], json!({"a": "2", "b": "1"}));
-    assert_eq!(owners(&managers), ["me Apply: .data.a", "edit Update: .data .data.b"]);
+    assert_eq!(owner_lines(&managers), ["me Apply: .data.a", "edit Update: .data .data.b"]);
 }
 
 #[test]
 fn untracked_fields_belong_to_before_first_apply() {
     let mut managers = Managers::default();
-    let live = map(json!({"a": "1"}));
-    let refused = apply(&mut managers, &live, "me", map(json!({"a": "2"})));
+    let live = config_map_with(json!({"a": "1"}));
+    let refused = apply_config_map(&mut managers, &live, "me", config_map_with(json!({"a": "2"})));
     assert_eq!(refused, Err(vec!["\"before-first-apply\" using v1 .data.a".to_owned()]));
-    apply(&mut managers, &live, "me", map(json!({"b": "2"}))).unwrap();
+    apply_config_map(&mut managers, &live, "me", config_map_with(json!({"b": "2"}))).unwrap();
     assert_eq!(
-        owners(&managers),
+        owner_lines(&managers),
         ["me Apply: .data.b", "before-first-apply Update: .data .data.a"]
     );
 }
 
 #[test]
 fn the_time_of_an_entry_changes_only_with_its_fields() {
-    let config_map = shape("core.v1.ConfigMap");
+    let config_map = struct_named("core.v1.ConfigMap");
     let mut managers = Managers::default();
-    let config = map(json!({"a": "1"}));
+    let config = config_map_with(json!({"a": "1"}));
     let live = managers.apply(&json!({}), &config, config_map, &writer("me", T1), false).unwrap();
     let before = managers.clone();
     let again = managers.apply(&live, &config, config_map, &writer("me", T2), false).unwrap();
     assert_eq!((again, &managers), (live.clone(), &before));
-    let more = map(json!({"a": "1", "b": "1"}));
+    let more = config_map_with(json!({"a": "1", "b": "1"}));
     managers.apply(&live, &more, config_map, &writer("me", T2), false).unwrap();
     assert!(!managers.same_but_for_time(&before));
     assert!(serde_json::to_string(&managers).unwrap().contains(T2));
@@ -190,7 +212,7 @@ fn the_time_of_an_entry_changes_only_with_its_fields() {
 
 #[test]
 fn lists_merge_by_item() {
-    let pod = shape("core.v1.Pod");
+    let pod = struct_named("core.v1.Pod");
     let spec = |containers: Value| json!({"spec": {"containers": containers}});
     let live = json!({"metadata": {"finalizers": ["x", "y"]}, "spec": {"containers": [
         {"name": "a", "image": "1"}, {"name": "b", "image": "1", "ports": [{"containerPort": 80, "protocol": "TCP"}]}]}});
@@ -202,7 +224,7 @@ fn lists_merge_by_item() {
         ("before what both have", spec(json!([{"name": "c"}, {"name": "b"}])), "a:1 c: b:1"),
     ];
     for (name, config, expected) in cases {
-        let merged = merge::merge(live.clone(), &config, pod.into());
+        let merged = merge::merge_configuration(live.clone(), &config, pod.into());
         let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
         let seen: Vec<_> = merged["spec"]["containers"]
             .as_array()
@@ -215,7 +237,7 @@ fn lists_merge_by_item() {
     // A port without a protocol is the TCP port; a set gets the new values.
     let config = json!({"metadata": {"finalizers": ["y", "z"]}, "spec": {"containers": [
         {"name": "b", "ports": [{"containerPort": 80, "name": "web"}]}]}});
-    let merged = merge::merge(live, &config, pod.into());
+    let merged = merge::merge_configuration(live, &config, pod.into());
     assert_eq!(
         merged["spec"]["containers"][1]["ports"],
         json!([{"containerPort": 80, "protocol": "TCP", "name": "web"}])
@@ -225,40 +247,41 @@ fn lists_merge_by_item() {
 
 #[test]
 fn atomic_fields_change_as_a_whole() {
-    let service = shape("core.v1.Service");
+    let service = struct_named("core.v1.Service");
     let mut managers = Managers::default();
     let a = json!({"spec": {"selector": {"a": "1"}, "externalIPs": ["1"]}});
     let live = managers.apply(&json!({}), &a, service, &writer("a", T1), false).unwrap();
     let b = json!({"spec": {"selector": {"b": "1"}}});
     let refused = managers.apply(&live, &b, service, &writer("b", T2), false).unwrap_err();
-    assert_eq!(shown(&refused), ["\"a\" .spec.selector"]);
+    assert_eq!(conflict_lines(&refused), ["\"a\" .spec.selector"]);
     let forced = managers.apply(&live, &b, service, &writer("b", T2), true).unwrap();
     assert_eq!(forced, json!({"spec": {"selector": {"b": "1"}, "externalIPs": ["1"]}}));
-    assert_eq!(owners(&managers), ["a Apply: .spec.externalIPs", "b Apply: .spec.selector"]);
+    assert_eq!(owner_lines(&managers), ["a Apply: .spec.externalIPs", "b Apply: .spec.selector"]);
 }
 
 #[test]
 fn a_dropped_item_is_removed_with_its_defaults() {
-    let deployment = shape("apps.v1.Deployment");
+    let deployment = struct_named("apps.v1.Deployment");
     let config = |containers: Value| {
         json!({"metadata": {"name": "d"}, "spec": {
         "strategy": {"type": "RollingUpdate"}, "template": {"spec": {"containers": containers}}}})
     };
     let mut managers = Managers::default();
-    let two =
+    let two_containers =
         config(json!([{"name": "a"}, {"name": "b", "securityContext": {"privileged": true}}]));
-    let mut live = managers.apply(&json!({}), &two, deployment, &writer("me", T1), false).unwrap();
+    let mut live =
+        managers.apply(&json!({}), &two_containers, deployment, &writer("me", T1), false).unwrap();
     // Defaults have no owner and are removed with their parent.
     live["spec"]["template"]["spec"]["containers"][1]["imagePullPolicy"] = json!("Always");
     live["spec"]["strategy"]["rollingUpdate"] = json!({"maxSurge": 1});
-    let one = json!({"metadata": {"name": "d"}, "spec": {"template": {"spec": {"containers": [{"name": "a"}]}}}});
-    let left = managers.apply(&live, &one, deployment, &writer("me", T2), false).unwrap();
-    assert_eq!(left, one);
+    let one_container = json!({"metadata": {"name": "d"}, "spec": {"template": {"spec": {"containers": [{"name": "a"}]}}}});
+    let left = managers.apply(&live, &one_container, deployment, &writer("me", T2), false).unwrap();
+    assert_eq!(left, one_container);
 }
 
 #[test]
 fn an_item_stays_while_another_manager_owns_a_part_of_it() {
-    let pod = shape("core.v1.Pod");
+    let pod = struct_named("core.v1.Pod");
     let mut managers = Managers::default();
     let both =
         json!({"metadata": {"name": "p"}, "spec": {"containers": [{"name": "a", "image": "i"}]}});
@@ -285,18 +308,18 @@ fn malformed_managed_fields_are_ignored_and_an_empty_entry_clears_them() {
         change(&mut entries[0]);
         entries
     };
-    let kept = [
+    let ignored = [
         json!(null),
         entry(|e| e["fieldsType"] = json!("FieldsV2")),
         entry(|e| e["operation"] = json!("Guess")),
         entry(|e| e["apiVersion"] = json!("")),
         entry(|e| e["fieldsV1"] = json!({"data": {}})),
     ];
-    for given in kept {
+    for given in ignored {
         assert_eq!(Managers::given_or_live(Some(&given), Some(&live)), parsed, "{given}");
     }
     assert_eq!(Managers::given_or_live(None, Some(&live)), parsed);
-    let owned = owners(&Managers::given_or_live(Some(&given), Some(&live)));
+    let owned = owner_lines(&Managers::given_or_live(Some(&given), Some(&live)));
     assert_eq!(owned, ["b Update: .data"]);
     assert!(Managers::given_or_live(Some(&json!([{}])), Some(&live)).is_empty());
     assert!(Managers::given_or_live(Some(&json!([])), Some(&live)).is_empty());
@@ -304,19 +327,19 @@ fn malformed_managed_fields_are_ignored_and_an_empty_entry_clears_them() {
 
 #[test]
 fn the_oldest_updaters_are_merged() {
-    let config_map = shape("core.v1.ConfigMap");
+    let config_map = struct_named("core.v1.ConfigMap");
     let mut managers = Managers::default();
-    let mut live = map(json!({}));
+    let mut live = config_map_with(json!({}));
     managers.create(&live, config_map, &writer("creator", T1), |_| {});
-    for at in 0..20 {
+    for index in 0..20 {
         let mut new = live.clone();
-        new["data"][format!("k{at:02}")] = json!("v");
-        let name = format!("m{at:02}");
-        let now = format!("2026-01-01T00:01:{at:02}Z");
+        new["data"][format!("k{index:02}")] = json!("v");
+        let name = format!("m{index:02}");
+        let now = format!("2026-01-01T00:01:{index:02}Z");
         managers.update(compare(&live, &new, config_map), &writer(&name, &now));
         live = new;
     }
-    let owners = owners(&managers);
+    let owners = owner_lines(&managers);
     assert_eq!(owners.len(), 10);
     assert!(
         owners[0].starts_with("ancient-changes Update: .data .data.k00 .data.k01"),
@@ -327,8 +350,8 @@ fn the_oldest_updaters_are_merged() {
 
 #[test]
 fn server_side_apply_takes_over_from_client_side_apply() {
-    let config_map = shape("core.v1.ConfigMap");
-    let applied = map(json!({"a": "1", "b": "1"}));
+    let config_map = struct_named("core.v1.ConfigMap");
+    let applied = config_map_with(json!({"a": "1", "b": "1"}));
     let mut live = applied.clone();
     live["metadata"]["annotations"] = json!({LAST_APPLIED: applied.to_string()});
     let mut managers = Managers::default();
@@ -338,12 +361,12 @@ fn server_side_apply_takes_over_from_client_side_apply() {
     changed["data"]["b"] = json!("edited");
     managers.update(compare(&live, &changed, config_map), &writer("edit", T1));
 
-    let config = map(json!({"a": "2", "b": "2"}));
+    let config = config_map_with(json!({"a": "2", "b": "2"}));
     let conflicts =
         managers.apply(&changed, &config, config_map, &writer(KUBECTL, T2), false).unwrap_err();
     assert_eq!(conflicts.len(), 2);
     let left = allowed_conflicts(conflicts.clone(), &changed, config_map, Some);
-    assert_eq!(shown(&left), ["\"edit\" using v1 .data.b"]);
+    assert_eq!(conflict_lines(&left), ["\"edit\" using v1 .data.b"]);
     let all = allowed_conflicts(conflicts, &applied, config_map, Some);
     assert_eq!(all.len(), 2, "without the annotation nothing is allowed");
 
@@ -358,20 +381,20 @@ fn server_side_apply_takes_over_from_client_side_apply() {
 
 #[test]
 fn an_explicit_zero_value_conflicts_with_another_value() {
-    let pod = shape("core.v1.Pod");
+    let pod = struct_named("core.v1.Pod");
     let config = |host: Value| json!({"metadata": {"name": "p"}, "spec": {"hostNetwork": host}});
     let mut managers = Managers::default();
     let live = managers.apply(&json!({}), &config(json!(true)), pod, &writer("a", T1), false);
     let live = live.unwrap();
     let refused = managers.apply(&live, &config(json!(false)), pod, &writer("b", T2), false);
-    assert_eq!(shown(&refused.unwrap_err()), [r#""a" .spec.hostNetwork"#]);
+    assert_eq!(conflict_lines(&refused.unwrap_err()), [r#""a" .spec.hostNetwork"#]);
     managers.apply(&live, &config(json!(false)), pod, &writer("b", T2), true).unwrap();
-    assert_eq!(owners(&managers), ["b Apply: .spec.hostNetwork"]);
+    assert_eq!(owner_lines(&managers), ["b Apply: .spec.hostNetwork"]);
 }
 
 /// An equal configuration with explicit empty values and quantities in other
 /// units.
-fn respelled(mut config: Value) -> Value {
+fn with_other_notation(mut config: Value) -> Value {
     let spec = &mut config["spec"];
     spec["minReadySeconds"] = json!(0);
     spec["paused"] = json!(false);
@@ -390,7 +413,7 @@ fn respelled(mut config: Value) -> Value {
 }
 
 /// Random configurations of a Deployment, some of them invalid.
-fn config() -> impl Strategy<Value = Value> {
+fn any_config() -> impl Strategy<Value = Value> {
     let name = || prop::sample::select(vec!["a", "b", "c"]);
     let text = prop::sample::select(vec!["1", "2"]);
     let labels = || prop::option::of(prop::collection::btree_map(name(), text.clone(), 0..3));
@@ -432,13 +455,15 @@ fn prune_nulls(value: &mut Value) {
 }
 
 /// Configurations that server-side apply accepts.
-fn valid() -> impl Strategy<Value = Value> {
-    config().prop_filter("duplicates", |config| check(config, shape("apps.v1.Deployment")).is_ok())
+fn any_valid_config() -> impl Strategy<Value = Value> {
+    any_config().prop_filter("duplicates", |config| {
+        check(config, struct_named("apps.v1.Deployment")).is_ok()
+    })
 }
 
 /// The object without empty lists and maps.
-fn plain(mut object: Value) -> Value {
-    crate::shape::canonicalize(&mut object, shape("apps.v1.Deployment")).unwrap();
+fn without_empty_values(mut object: Value) -> Value {
+    crate::shape::canonicalize(&mut object, struct_named("apps.v1.Deployment")).unwrap();
     fn drop_empty(value: &mut Value) {
         match value {
             Value::Object(map) => {
@@ -458,8 +483,8 @@ fn plain(mut object: Value) -> Value {
 
 proptest! {
     #[test]
-    fn respelled_values_change_nothing(config in valid()) {
-        let deployment = shape("apps.v1.Deployment");
+    fn respelled_values_change_nothing(config in any_valid_config()) {
+        let deployment = struct_named("apps.v1.Deployment");
         let mut config = config;
         config["spec"]["replicas"] = json!(1);
         let containers = config["spec"]["template"]["spec"]["containers"].as_array_mut().unwrap();
@@ -467,7 +492,7 @@ proptest! {
         for container in containers {
             container["resources"] = json!({"limits": {"memory": "512Mi", "cpu": "1"}});
         }
-        let other = respelled(config.clone());
+        let other = with_other_notation(config.clone());
         for (first, second) in [(&config, &other), (&other, &config)] {
             let mut managers = Managers::default();
             let mut live = managers.apply(&json!({}), first, deployment, &writer("me", T1), false).unwrap();
@@ -483,8 +508,8 @@ proptest! {
     }
 
     #[test]
-    fn apply_is_idempotent(live in valid(), config in valid()) {
-        let deployment = shape("apps.v1.Deployment");
+    fn apply_is_idempotent(live in any_valid_config(), config in any_valid_config()) {
+        let deployment = struct_named("apps.v1.Deployment");
         let mut managers = Managers::default();
         let once = managers.apply(&live, &config, deployment, &writer("me", T1), true).unwrap();
         let before = managers.clone();
@@ -494,9 +519,10 @@ proptest! {
     }
 
     #[test]
-    fn dropping_all_applied_fields_restores_the_object(live in valid(), config in valid()) {
-        // Without empty values, since dropping them is no change.
-        let (deployment, config) = (shape("apps.v1.Deployment"), plain(config));
+    fn dropping_all_applied_fields_restores_the_object(live in any_valid_config(), config in any_valid_config()) {
+        // Leave out empty values, because dropping them does not count as a change.
+        let deployment = struct_named("apps.v1.Deployment");
+        let config = without_empty_values(config);
         let mut managers = Managers::default();
         managers.create(&live, deployment, &writer("creator", T1), |_| {});
         let named = json!({"metadata": {"name": "d"}});
@@ -504,27 +530,28 @@ proptest! {
         if let Ok(applied) = managers.apply(&live, &config, deployment, &writer("me", T1), false) {
             let back = managers.apply(&applied, &named, deployment, &writer("me", T2), false).unwrap();
             // Lists may have another order.
-            let same = compare(&plain(live), &plain(back), deployment);
+            let same = compare(&without_empty_values(live), &without_empty_values(back), deployment);
             prop_assert!(same.is_empty(), "{:?}", same);
-            prop_assert_eq!(owners(&managers), owners(&before));
+            prop_assert_eq!(owner_lines(&managers), owner_lines(&before));
         }
     }
 
     #[test]
-    fn the_object_contains_the_applied_configuration(live in valid(), config in valid()) {
-        let (deployment, config) = (shape("apps.v1.Deployment"), plain(config));
+    fn the_object_contains_the_applied_configuration(live in any_valid_config(), config in any_valid_config()) {
+        let deployment = struct_named("apps.v1.Deployment");
+        let config = without_empty_values(config);
         let mut managers = Managers::default();
         let object = managers.apply(&live, &config, deployment, &writer("me", T1), true).unwrap();
         let mut missing = fields(&config, deployment);
         missing.subtract(&fields(&object, deployment));
         prop_assert!(missing.is_empty(), "{:?}", missing.paths(usize::MAX));
-        let changes = compare(&object, &merge::merge(object.clone(), &config, deployment.into()), deployment);
+        let changes = compare(&object, &merge::merge_configuration(object.clone(), &config, deployment.into()), deployment);
         prop_assert!(changes.is_empty());
     }
 
     #[test]
-    fn comparison_is_symmetric(old in valid(), new in valid()) {
-        let deployment = shape("apps.v1.Deployment");
+    fn comparison_is_symmetric(old in any_valid_config(), new in any_valid_config()) {
+        let deployment = struct_named("apps.v1.Deployment");
         let changes = compare(&old, &new, deployment);
         prop_assert!(compare(&new, &new, deployment).is_empty());
         // The reverse comparison swaps written and removed fields.

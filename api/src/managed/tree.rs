@@ -11,7 +11,7 @@ use crate::shape::{self, Field, ListType, Shape, Struct};
 
 /// Division of a value into parts with owners of their own.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Tree<'a> {
+pub(super) enum OwnershipTree<'a> {
     /// No parts: plain values, and atomic lists, maps and types.
     Leaf,
     /// By the fields of its type.
@@ -31,7 +31,7 @@ pub(super) enum Tree<'a> {
     Any,
 }
 
-impl<'a> Tree<'a> {
+impl<'a> OwnershipTree<'a> {
     /// Division of a whole object.
     pub(super) fn of_object(object: Type<'a>) -> Self {
         match object {
@@ -53,7 +53,7 @@ impl<'a> Tree<'a> {
         }
     }
 
-    pub(super) fn of(shape: Shape, list_type: ListType) -> Self {
+    pub(super) fn of_shape(shape: Shape, list_type: ListType) -> Self {
         match (shape, list_type) {
             (Shape::Struct(shape), _) if !shape.atomic => Self::Struct(shape),
             (Shape::Map(value), ListType::Default) => Self::Map(value),
@@ -64,37 +64,43 @@ impl<'a> Tree<'a> {
     }
 
     fn of_field(field: &Field) -> Self {
-        Self::of(field.shape(), field.list_type)
+        Self::of_shape(field.shape(), field.list_type)
     }
 
     /// The member of that name; `None` if the type has no such field.
-    pub(super) fn member(self, name: &str) -> Option<Member<'a>> {
-        let key = |tree| Member { field: None, declared: false, tree };
+    pub(super) fn find_member(self, name: &str) -> Option<ObjectMember<'a>> {
+        let map_key = |tree| ObjectMember { field: None, is_declared: false, tree };
         match self {
             Self::Struct(shape) => {
                 let field = shape.field(name)?;
-                Some(Member { field: Some(field), declared: true, tree: Self::of_field(field) })
+                Some(ObjectMember {
+                    field: Some(field),
+                    is_declared: true,
+                    tree: Self::of_field(field),
+                })
             }
-            Self::Map(value) => Some(key(Self::of(value.shape(), ListType::Default))),
+            Self::Map(value) => Some(map_key(Self::of_shape(value.shape(), ListType::Default))),
             Self::Schema(_, true) if matches!(name, "apiVersion" | "kind" | "metadata") => {
                 // Every kind has these fields.
-                Self::Struct(Struct::named("core.v1.ConfigMap")?).member(name)
+                Self::Struct(Struct::named("core.v1.ConfigMap")?).find_member(name)
             }
             Self::Schema(schema, _) => match (schema.property(name), &schema.additional) {
-                (Some(field), _) => {
-                    Some(Member { field: None, declared: true, tree: Self::of_schema(field) })
-                }
-                (None, Some(value)) => Some(key(Self::of_schema(value))),
-                (None, None) => schema.preserves_unknown.then(|| key(Self::Any)),
+                (Some(field), _) => Some(ObjectMember {
+                    field: None,
+                    is_declared: true,
+                    tree: Self::of_schema(field),
+                }),
+                (None, Some(value)) => Some(map_key(Self::of_schema(value))),
+                (None, None) => schema.preserves_unknown.then(|| map_key(Self::Any)),
             },
-            _ => Some(key(Self::Any)),
+            _ => Some(map_key(Self::Any)),
         }
     }
 
     /// Division of an item.
-    pub(super) fn item(self) -> Self {
+    pub(super) fn item_tree(self) -> Self {
         match self {
-            Self::Keyed(item, _) => Self::of(item.shape(), ListType::Default),
+            Self::Keyed(item, _) => Self::of_shape(item.shape(), ListType::Default),
             Self::Items(list) if matches!(list.list, schema::ListType::Map(_)) => {
                 list.items.as_deref().map_or(Self::Any, Self::of_schema)
             }
@@ -103,32 +109,34 @@ impl<'a> Tree<'a> {
     }
 
     /// Division of the value below a path element.
-    pub(super) fn below(self, element: &Element) -> Self {
+    pub(super) fn child_tree(self, element: &Element) -> Self {
         match (self, element) {
-            (_, Element::Field(name)) => self.member(name).map_or(Self::Any, |m| m.tree),
-            _ => self.item(),
+            (_, Element::Field(name)) => {
+                self.find_member(name).map_or(Self::Any, |member| member.tree)
+            }
+            _ => self.item_tree(),
         }
     }
 
     /// The path element that identifies an item of this list, or why it has none.
-    pub(super) fn identify(self, item: &Value) -> Result<Element, ItemError> {
+    pub(super) fn identify_item(self, item: &Value) -> Result<Element, UnidentifiableItem> {
         match self {
             Self::Keyed(element, keys) => {
                 let default = |key: &str| match element.shape() {
                     Shape::Struct(shape) => shape.field(key)?.default.map(Value::from),
                     _ => None,
                 };
-                keyed(keys.split(','), default, item)
+                identify_by_keys(keys.split(','), default, item)
             }
             Self::Items(Schema { list: schema::ListType::Map(keys), items, .. }) => {
                 let default =
                     |key: &str| items.as_ref()?.property(key)?.default.as_deref().cloned();
-                keyed(keys.iter().map(|key| &**key), default, item)
+                identify_by_keys(keys.iter().map(|key| &**key), default, item)
             }
             _ => match item {
-                Value::Object(_) => Err(ItemError::Map),
-                Value::Array(_) => Err(ItemError::List),
-                Value::Null => Err(ItemError::Null),
+                Value::Object(_) => Err(UnidentifiableItem::Map),
+                Value::Array(_) => Err(UnidentifiableItem::List),
+                Value::Null => Err(UnidentifiableItem::Null),
                 item => Ok(Element::Value(item.to_string())),
             },
         }
@@ -137,7 +145,7 @@ impl<'a> Tree<'a> {
 
 /// The reason why an item of a list has no identity, in upstream's words.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum ItemError {
+pub(super) enum UnidentifiableItem {
     #[error("associative list without keys has an element that's a map type")]
     Map,
     #[error("not supported: associative list with lists as elements")]
@@ -156,18 +164,18 @@ pub(super) enum ItemError {
 
 /// A member of an object, looked up once.
 #[derive(Clone, Copy)]
-pub(super) struct Member<'a> {
+pub(super) struct ObjectMember<'a> {
     /// The field of a built-in type.
     pub(super) field: Option<&'static Field>,
     /// Whether it is a field of the object's type, and not the key of a map.
-    pub(super) declared: bool,
+    pub(super) is_declared: bool,
     /// Division of its value.
-    pub(super) tree: Tree<'a>,
+    pub(super) tree: OwnershipTree<'a>,
 }
 
-impl Member<'_> {
+impl ObjectMember<'_> {
     /// The element that leads to the member called `name`.
-    pub(super) fn element(self, name: &str) -> Element {
+    pub(super) fn path_element(self, name: &str) -> Element {
         Element::Field(match self.field {
             Some(field) => Cow::Borrowed(field.name),
             None => Cow::Owned(name.to_owned()),
@@ -177,36 +185,36 @@ impl Member<'_> {
 
 /// Identifies an item by its key fields. A missing key field has its default
 /// value, if any: a port without a protocol is a TCP port.
-fn keyed<'k>(
+fn identify_by_keys<'k>(
     keys: impl Iterator<Item = &'k str> + Clone,
     default: impl Fn(&str) -> Option<Value>,
     item: &Value,
-) -> Result<Element, ItemError> {
+) -> Result<Element, UnidentifiableItem> {
     let item = match item {
         Value::Object(item) => item,
         Value::Null => {
-            return Err(ItemError::KeyedNull);
+            return Err(UnidentifiableItem::KeyedNull);
         }
-        _ => return Err(ItemError::KeyedNonMap),
+        _ => return Err(UnidentifiableItem::KeyedNonMap),
     };
-    let mut found = Map::new();
+    let mut key_fields = Map::new();
     for key in keys.clone() {
         if let Some(value) = item.get(key).cloned().or_else(|| default(key)) {
-            found.insert(key.to_owned(), value);
+            key_fields.insert(key.to_owned(), value);
         }
     }
-    if found.is_empty() {
-        return Err(ItemError::NoKeys(keys.map(str::to_owned).collect()));
+    if key_fields.is_empty() {
+        return Err(UnidentifiableItem::NoKeys(keys.map(str::to_owned).collect()));
     }
-    Ok(Element::Key(Value::Object(found).to_string()))
+    Ok(Element::Key(Value::Object(key_fields).to_string()))
 }
 
 /// The members of an object; none if it is not one.
-pub(super) fn members(value: Option<&Value>) -> Option<&Map<String, Value>> {
+pub(super) fn non_empty_members(value: Option<&Value>) -> Option<&Map<String, Value>> {
     value.and_then(Value::as_object).filter(|map| !map.is_empty())
 }
 
 /// The items of a list; none if it is not one.
-pub(super) fn items(value: Option<&Value>) -> &[Value] {
+pub(super) fn list_items_or_empty(value: Option<&Value>) -> &[Value] {
     value.and_then(Value::as_array).map_or(&[], Vec::as_slice)
 }

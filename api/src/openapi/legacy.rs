@@ -14,15 +14,15 @@ use crate::catalogue::Resource;
 use crate::untyped::Place as _;
 
 /// Differences of a removed version, in the kind and the types below it.
-struct Difference {
+struct SchemaDifference {
     /// The types that differ and all types that refer to them, without prefix.
     types: &'static [&'static str],
     /// Edits the schema of one of them, or of the kind itself.
     edit: fn(&str, &mut Value),
 }
 
-fn difference(resource: &Resource) -> Option<Difference> {
-    let differs = |types, edit| Some(Difference { types, edit });
+fn schema_difference_of(resource: &Resource) -> Option<SchemaDifference> {
+    let differs = |types, edit| Some(SchemaDifference { types, edit });
     match (resource.group, resource.version, resource.kind) {
         (_, "v1beta1", "Ingress") => differs(
             &[
@@ -32,15 +32,17 @@ fn difference(resource: &Resource) -> Option<Difference> {
                 "HTTPIngressPath",
                 "IngressBackend",
             ],
-            ingress,
+            edit_legacy_ingress,
         ),
         ("apps" | "extensions", "v1beta1" | "v1alpha1", kind) => match kind {
-            "DaemonSet" => differs(&["DaemonSetSpec"], workload),
-            "Deployment" => differs(&["DeploymentSpec"], workload),
-            "ReplicaSet" => differs(&["ReplicaSetSpec"], workload),
-            "StatefulSet" | "PetSet" => differs(&["StatefulSetSpec"], workload),
-            "HorizontalPodAutoscaler" => differs(&["HorizontalPodAutoscalerSpec"], autoscaler),
-            "Job" => differs(&["JobSpec"], added),
+            "DaemonSet" => differs(&["DaemonSetSpec"], edit_legacy_workload),
+            "Deployment" => differs(&["DeploymentSpec"], edit_legacy_workload),
+            "ReplicaSet" => differs(&["ReplicaSetSpec"], edit_legacy_workload),
+            "StatefulSet" | "PetSet" => differs(&["StatefulSetSpec"], edit_legacy_workload),
+            "HorizontalPodAutoscaler" => {
+                differs(&["HorizontalPodAutoscalerSpec"], edit_legacy_autoscaler)
+            }
+            "Job" => differs(&["JobSpec"], add_legacy_fields),
             _ => None,
         },
         (_, "v2beta1", "HorizontalPodAutoscaler") => differs(
@@ -50,13 +52,13 @@ fn difference(resource: &Resource) -> Option<Difference> {
                 "MetricSpec",
                 "MetricStatus",
             ],
-            metrics,
+            edit_legacy_metrics,
         ),
         ("admissionregistration.k8s.io", "v1beta1", "MutatingWebhookConfiguration") => {
-            differs(&["MutatingWebhook"], left_out)
+            differs(&["MutatingWebhook"], relax_v1_required_fields)
         }
         ("admissionregistration.k8s.io", "v1beta1", "ValidatingWebhookConfiguration") => {
-            differs(&["ValidatingWebhook"], left_out)
+            differs(&["ValidatingWebhook"], relax_v1_required_fields)
         }
         (_, "v1beta1", "CertificateSigningRequest") => differs(
             &[
@@ -64,18 +66,21 @@ fn difference(resource: &Resource) -> Option<Difference> {
                 "CertificateSigningRequestStatus",
                 "CertificateSigningRequestCondition",
             ],
-            left_out,
+            relax_v1_required_fields,
         ),
         (_, "v1beta1", "SubjectAccessReview" | "LocalSubjectAccessReview") => {
-            differs(&["SubjectAccessReviewSpec"], added)
+            differs(&["SubjectAccessReviewSpec"], add_legacy_fields)
         }
-        (_, "v1beta1", "EndpointSlice") => differs(&["Endpoint"], added),
-        (_, "v1beta1", "Event") => differs(&[], event),
-        (_, "v1beta1" | "v1beta2", "PriorityLevelConfiguration") => {
-            differs(&["PriorityLevelConfigurationSpec", "LimitedPriorityLevelConfiguration"], added)
+        (_, "v1beta1", "EndpointSlice") => differs(&["Endpoint"], add_legacy_fields),
+        (_, "v1beta1", "Event") => differs(&[], edit_legacy_event),
+        (_, "v1beta1" | "v1beta2", "PriorityLevelConfiguration") => differs(
+            &["PriorityLevelConfigurationSpec", "LimitedPriorityLevelConfiguration"],
+            add_legacy_fields,
+        ),
+        (_, "v1alpha1", "ClusterRoleBinding" | "RoleBinding") => {
+            differs(&["Subject"], add_legacy_fields)
         }
-        (_, "v1alpha1", "ClusterRoleBinding" | "RoleBinding") => differs(&["Subject"], added),
-        (_, "v1alpha1", "RuntimeClass") => differs(&[], runtime_class),
+        (_, "v1alpha1", "RuntimeClass") => differs(&[], edit_legacy_runtime_class),
         _ => None,
     }
 }
@@ -83,41 +88,41 @@ fn difference(resource: &Resource) -> Option<Difference> {
 /// Gives a removed version types of its own where they differ from the current
 /// ones. `name` is the name of its schema, `definitions` are the types that the
 /// schema refers to. Returns the new names with the current ones.
-pub(super) fn set_apart(
+pub(super) fn separate_legacy_types(
     resource: &Resource,
     name: &str,
     schema: &mut Value,
     definitions: &mut Map<String, Value>,
 ) -> Vec<(String, String)> {
-    let (Some(difference), Some(shape)) = (difference(resource), resource.behaviour.shape()) else {
-        return Vec::new();
-    };
-    let current = shape.full_name();
+    let Some(difference) = schema_difference_of(resource) else { return Vec::new() };
+    let Some(shape) = resource.behaviour.shape() else { return Vec::new() };
+    let current_kind_name = shape.full_name();
     let prefix = |name: &str| match name.rfind('.') {
         Some(dot) => name[..=dot].to_owned(),
         None => String::new(),
     };
-    let old = prefix(name);
-    let current = prefix(&current);
+    let legacy_prefix = prefix(name);
+    let current_prefix = prefix(&current_kind_name);
     (difference.edit)(resource.kind, schema);
     let mut names = Vec::new();
-    for short in difference.types {
-        let pair = (format!("{old}{short}"), format!("{current}{short}"));
-        if let Some(mut definition) = definitions.remove(&pair.1) {
-            (difference.edit)(short, &mut definition);
-            definitions.insert(pair.0.clone(), definition);
-            names.push(pair);
+    for short_name in difference.types {
+        let legacy_name = format!("{legacy_prefix}{short_name}");
+        let current_name = format!("{current_prefix}{short_name}");
+        if let Some(mut definition) = definitions.remove(&current_name) {
+            (difference.edit)(short_name, &mut definition);
+            definitions.insert(legacy_name.clone(), definition);
+            names.push((legacy_name, current_name));
         }
     }
-    refer(schema, &names);
-    definitions.values_mut().for_each(|definition| refer(definition, &names));
+    redirect_references(schema, &names);
+    definitions.values_mut().for_each(|definition| redirect_references(definition, &names));
     names
 }
 
 /// Points references to the current types at the types set apart.
-fn refer(schema: &mut Value, names: &[(String, String)]) {
+fn redirect_references(schema: &mut Value, names: &[(String, String)]) {
     match schema {
-        Value::Array(items) => items.iter_mut().for_each(|item| refer(item, names)),
+        Value::Array(items) => items.iter_mut().for_each(|item| redirect_references(item, names)),
         Value::Object(map) => {
             if let Some(Value::String(reference)) = map.get_mut("$ref")
                 && let Some(target) = reference.strip_prefix("#/$defs/")
@@ -125,7 +130,7 @@ fn refer(schema: &mut Value, names: &[(String, String)]) {
             {
                 *reference = format!("#/$defs/{old}");
             }
-            map.values_mut().for_each(|value| refer(value, names));
+            map.values_mut().for_each(|value| redirect_references(value, names));
         }
         _ => {}
     }
@@ -133,8 +138,8 @@ fn refer(schema: &mut Value, names: &[(String, String)]) {
 
 /// The selector is optional, since the template implies it; two fields are
 /// accepted and dropped.
-fn workload(name: &str, schema: &mut Value) {
-    optional(schema, "selector");
+fn edit_legacy_workload(name: &str, schema: &mut Value) {
+    make_optional(schema, "selector");
     let properties = schema.place(&["properties"]);
     match name {
         "DeploymentSpec" => {
@@ -166,7 +171,7 @@ fn workload(name: &str, schema: &mut Value) {
 }
 
 /// A backend has the name and port of a service; the type of a path is optional.
-fn ingress(name: &str, schema: &mut Value) {
+fn edit_legacy_ingress(name: &str, schema: &mut Value) {
     match name {
         "IngressSpec" => {
             if let Some(properties) = schema.place(&["properties"]).as_object_mut()
@@ -176,7 +181,7 @@ fn ingress(name: &str, schema: &mut Value) {
                 properties.insert("backend".into(), backend);
             }
         }
-        "HTTPIngressPath" => optional(schema, "pathType"),
+        "HTTPIngressPath" => make_optional(schema, "pathType"),
         "IngressBackend" => {
             if let Some(properties) = schema.place(&["properties"]).as_object_mut() {
                 properties.remove("service");
@@ -203,10 +208,10 @@ fn ingress(name: &str, schema: &mut Value) {
 }
 
 /// The first autoscalers: v1 under other names.
-fn autoscaler(name: &str, schema: &mut Value) {
+fn edit_legacy_autoscaler(name: &str, schema: &mut Value) {
     if name == "HorizontalPodAutoscalerSpec" {
         for field in ["behavior", "metrics", "scaleTargetRef"] {
-            remove(schema, field);
+            remove_property(schema, field);
         }
         schema.put(&["properties", "scaleRef"], json!({"type": "object"}));
         schema.put(&["properties", "cpuUtilization"], json!({"type": "object"}));
@@ -214,7 +219,7 @@ fn autoscaler(name: &str, schema: &mut Value) {
 }
 
 /// Metrics with other field names.
-fn metrics(name: &str, schema: &mut Value) {
+fn edit_legacy_metrics(name: &str, schema: &mut Value) {
     if matches!(name, "MetricSpec" | "MetricStatus") {
         for source in ["containerResource", "external", "object", "pods", "resource"] {
             schema.put(&["properties", source], json!({"type": "object"}));
@@ -223,14 +228,14 @@ fn metrics(name: &str, schema: &mut Value) {
 }
 
 /// Fields that only v1 requires.
-fn left_out(_: &str, schema: &mut Value) {
+fn relax_v1_required_fields(_: &str, schema: &mut Value) {
     for field in ["admissionReviewVersions", "sideEffects", "signerName", "status"] {
-        optional(schema, field);
+        make_optional(schema, field);
     }
 }
 
 /// Fields that the current types do not have.
-fn added(name: &str, schema: &mut Value) {
+fn add_legacy_fields(name: &str, schema: &mut Value) {
     let (field, shape) = match name {
         "Endpoint" => {
             ("topology", json!({"type": "object", "additionalProperties": {"type": "string"}}))
@@ -249,9 +254,9 @@ fn added(name: &str, schema: &mut Value) {
 }
 
 /// Events with other field names than core events.
-fn event(_: &str, schema: &mut Value) {
+fn edit_legacy_event(_: &str, schema: &mut Value) {
     for field in ["involvedObject", "message", "reportingComponent", "source"] {
-        remove(schema, field);
+        remove_property(schema, field);
     }
     for field in ["deprecatedSource", "regarding"] {
         schema.put(&["properties", field], json!({"type": "object"}));
@@ -265,25 +270,25 @@ fn event(_: &str, schema: &mut Value) {
 }
 
 /// RuntimeClasses with a `spec`.
-fn runtime_class(_: &str, schema: &mut Value) {
+fn edit_legacy_runtime_class(_: &str, schema: &mut Value) {
     for field in ["handler", "overhead", "scheduling"] {
-        remove(schema, field);
+        remove_property(schema, field);
     }
     schema.put(&["properties", "spec"], json!({"type": "object"}));
 }
 
-fn remove(schema: &mut Value, field: &str) {
-    optional(schema, field);
+fn remove_property(schema: &mut Value, field: &str) {
+    make_optional(schema, field);
     if let Some(properties) = schema.place(&["properties"]).as_object_mut() {
         properties.remove(field);
     }
 }
 
 /// Makes a field optional.
-fn optional(schema: &mut Value, field: &str) {
+fn make_optional(schema: &mut Value, field: &str) {
     let Some(map) = schema.as_object_mut() else { return };
     if let Some(Value::Array(required)) = map.get_mut("required") {
-        required.retain(|known| known != field);
+        required.retain(|name| name != field);
         if required.is_empty() {
             map.remove("required");
         }

@@ -28,19 +28,19 @@ pub const V2_PROTOBUF_ASKED: &str = "application/com.github.proto-openapi.spec.v
 
 /// The two versions of OpenAPI.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Dialect {
+enum OpenApiVersion {
     V2,
     V3,
 }
 
-impl Dialect {
+impl OpenApiVersion {
     /// A reference to a schema.
-    fn refer(self, name: &str) -> Value {
-        let place = match self {
-            Dialect::V2 => "#/definitions/",
-            Dialect::V3 => "#/components/schemas/",
+    fn schema_reference(self, name: &str) -> Value {
+        let prefix = match self {
+            OpenApiVersion::V2 => "#/definitions/",
+            OpenApiVersion::V3 => "#/components/schemas/",
         };
-        json!({"$ref": format!("{place}{name}")})
+        json!({"$ref": format!("{prefix}{name}")})
     }
 }
 
@@ -50,7 +50,7 @@ pub fn v3_index(catalogue: &Catalogue) -> Value {
     let mut paths = Map::new();
     for (group, versions) in catalogue.groups() {
         for version in versions {
-            let root = root(group, version);
+            let root = group_version_path(group, version);
             let url = format!("/openapi/v3/{root}?hash={}", v3_hash(catalogue, group, version));
             paths.insert(root, json!({"serverRelativeURL": url}));
         }
@@ -60,16 +60,16 @@ pub fn v3_index(catalogue: &Catalogue) -> Value {
 
 /// The hash of the version 3 document of a group version.
 pub fn v3_hash(catalogue: &Catalogue, group: &str, version: &str) -> String {
-    hash_of(catalogue.members(group, version).iter().copied())
+    hash_document_inputs(catalogue.members(group, version).iter().copied())
 }
 
 /// The hash of the documents with all kinds.
 pub fn hash_of_all(catalogue: &Catalogue) -> String {
-    hash_of(catalogue.all())
+    hash_document_inputs(catalogue.all())
 }
 
 /// Hashes the inputs of a document: its kinds and the code.
-fn hash_of<'a>(kinds: impl Iterator<Item = &'a Resource>) -> String {
+fn hash_document_inputs<'a>(kinds: impl Iterator<Item = &'a Resource>) -> String {
     let mut hasher = DefaultHasher::new();
     env!("SKIFF_API_SOURCES").hash(&mut hasher);
     for resource in kinds {
@@ -89,59 +89,59 @@ pub fn v3(catalogue: &Catalogue, group: &str, version: &str) -> Option<Value> {
     if members.is_empty() {
         return None;
     }
-    let dialect = Dialect::V3;
+    let dialect = OpenApiVersion::V3;
     let mut paths = Map::new();
     for resource in members {
-        operations::add(&mut paths, resource, dialect);
+        operations::add_resource_paths(&mut paths, resource, dialect);
     }
     Some(json!({
         "openapi": "3.0.0",
-        "info": info(),
+        "info": document_info(),
         "paths": paths,
         "components": {
-            "schemas": schemas::of(members.iter().copied(), dialect),
-            "securitySchemes": {"BearerToken": bearer_token()},
+            "schemas": schemas::build_schemas(members.iter().copied(), dialect),
+            "securitySchemes": {"BearerToken": bearer_token_scheme()},
         },
     }))
 }
 
 /// The version 2 document with all kinds.
 pub fn v2(catalogue: &Catalogue) -> Value {
-    let dialect = Dialect::V2;
+    let dialect = OpenApiVersion::V2;
     let mut paths = Map::new();
     for resource in catalogue.all() {
-        operations::add(&mut paths, resource, dialect);
+        operations::add_resource_paths(&mut paths, resource, dialect);
     }
     json!({
         "swagger": "2.0",
-        "info": info(),
+        "info": document_info(),
         "paths": paths,
-        "definitions": schemas::of(catalogue.all(), dialect),
-        "securityDefinitions": {"BearerToken": bearer_token()},
+        "definitions": schemas::build_schemas(catalogue.all(), dialect),
+        "securityDefinitions": {"BearerToken": bearer_token_scheme()},
         "security": [{"BearerToken": []}],
     })
 }
 
 /// The version 2 document in protobuf, for requests with [`V2_PROTOBUF_ASKED`].
 pub fn v2_protobuf(catalogue: &Catalogue) -> Vec<u8> {
-    proto::encode(&v2(catalogue))
+    proto::encode_v2_document(&v2(catalogue))
 }
 
 /// Whether these bytes are a version 2 document in protobuf.
 pub fn is_v2_protobuf(bytes: &[u8]) -> bool {
-    proto::is_document(bytes)
+    proto::is_v2_document(bytes)
 }
 
 /// `api/v1` or `apis/apps/v1`.
-fn root(group: &str, version: &str) -> String {
+fn group_version_path(group: &str, version: &str) -> String {
     if group.is_empty() { format!("api/{version}") } else { format!("apis/{group}/{version}") }
 }
 
-fn info() -> Value {
+fn document_info() -> Value {
     json!({"title": "Kubernetes", "version": "v1.35.0"})
 }
 
-fn bearer_token() -> Value {
+fn bearer_token_scheme() -> Value {
     json!({"type": "apiKey", "name": "authorization", "in": "header", "description": "Bearer token authentication"})
 }
 

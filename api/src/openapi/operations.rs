@@ -3,89 +3,117 @@
 
 use serde_json::{Map, Value, json};
 
-use super::schemas::{DELETE_OPTIONS, PATCH, STATUS, name_of, name_of_kind};
-use super::{Dialect, root};
+use super::schemas::{DELETE_OPTIONS, PATCH, STATUS, schema_name_of, schema_name_of_kind};
+use super::{OpenApiVersion, group_version_path};
 use crate::catalogue::{Resource, Subresource};
 use crate::untyped::Place as _;
 
 /// Adds the paths of a resource and its subresources.
-pub(super) fn add(paths: &mut Map<String, Value>, resource: &Resource, dialect: Dialect) {
-    let root = format!("/{}", root(resource.group, resource.version));
+pub(super) fn add_resource_paths(
+    paths: &mut Map<String, Value>,
+    resource: &Resource,
+    dialect: OpenApiVersion,
+) {
+    let root = format!("/{}", group_version_path(resource.group, resource.version));
     let scope = if resource.namespaced { "/namespaces/{namespace}" } else { "" };
     let collection = format!("{root}{scope}/{}", resource.plural);
     let item = format!("{collection}/{{name}}");
-    let schema = name_of(resource);
-    let writer = Writer { dialect, resource };
+    let schema = schema_name_of(resource);
+    let writer = OperationWriter { dialect, resource };
 
-    let has = |verb: &str| resource.verbs.contains(&verb);
+    let supports = |verb: &str| resource.verbs.contains(&verb);
     let mut on_collection = Map::new();
-    if has("list") {
-        on_collection.insert("get".into(), writer.list("list", &schema));
+    if supports("list") {
+        on_collection.insert("get".into(), writer.list_operation("list", &schema));
     }
-    if has("create") {
+    if supports("create") {
         on_collection.insert(
             "post".into(),
-            writer.operation("create", "post", None, WRITE, Some(&schema), &schema),
+            writer.build_operation(
+                "create",
+                "post",
+                None,
+                WRITE_PARAMETERS,
+                Some(&schema),
+                &schema,
+            ),
         );
     }
-    if has("deletecollection") {
+    if supports("deletecollection") {
         let body = Some(DELETE_OPTIONS);
-        let operation = writer.operation(
+        let operation = writer.build_operation(
             "deleteCollection",
             "deletecollection",
             None,
-            LIST_AND_DELETE,
+            DELETE_COLLECTION_PARAMETERS,
             body,
             STATUS,
         );
         on_collection.insert("delete".into(), operation);
     }
-    writer.insert(paths, collection, on_collection);
+    writer.insert_path(paths, collection, on_collection);
 
-    if resource.namespaced && has("list") {
-        let mut everywhere = Map::new();
-        everywhere.insert("get".into(), writer.list("listForAllNamespaces", &schema));
-        writer.insert(paths, format!("{root}/{}", resource.plural), everywhere);
+    if resource.namespaced && supports("list") {
+        let mut in_all_namespaces = Map::new();
+        in_all_namespaces
+            .insert("get".into(), writer.list_operation("listForAllNamespaces", &schema));
+        writer.insert_path(paths, format!("{root}/{}", resource.plural), in_all_namespaces);
     }
 
     let mut on_item = Map::new();
-    if has("get") {
-        on_item.insert("get".into(), writer.operation("read", "get", None, READ, None, &schema));
+    if supports("get") {
+        on_item.insert(
+            "get".into(),
+            writer.build_operation("read", "get", None, READ_PARAMETERS, None, &schema),
+        );
     }
-    if has("update") {
+    if supports("update") {
         on_item.insert(
             "put".into(),
-            writer.operation("replace", "put", None, WRITE, Some(&schema), &schema),
+            writer.build_operation(
+                "replace",
+                "put",
+                None,
+                WRITE_PARAMETERS,
+                Some(&schema),
+                &schema,
+            ),
         );
     }
-    if has("patch") {
+    if supports("patch") {
         on_item.insert(
             "patch".into(),
-            writer.operation("patch", "patch", None, PATCHES, Some(PATCH), &schema),
+            writer.build_operation("patch", "patch", None, PATCH_PARAMETERS, Some(PATCH), &schema),
         );
     }
-    if has("delete") {
-        let answer = if resource.returns_deleted { schema.as_str() } else { STATUS };
-        let operation =
-            writer.operation("delete", "delete", None, DELETE, Some(DELETE_OPTIONS), answer);
+    if supports("delete") {
+        let response = if resource.returns_deleted { schema.as_str() } else { STATUS };
+        let operation = writer.build_operation(
+            "delete",
+            "delete",
+            None,
+            DELETE_PARAMETERS,
+            Some(DELETE_OPTIONS),
+            response,
+        );
         on_item.insert("delete".into(), operation);
     }
-    writer.insert(paths, item.clone(), on_item);
+    writer.insert_path(paths, item.clone(), on_item);
 
     for sub in resource.subresources {
         let path = format!("{item}/{}", sub.name);
-        writer.insert(paths, path, writer.subresource(sub));
+        writer.insert_path(paths, path, writer.subresource_operations(sub));
     }
 }
 
-struct Writer<'a> {
-    dialect: Dialect,
+struct OperationWriter<'a> {
+    dialect: OpenApiVersion,
     resource: &'a Resource,
 }
 
-impl Writer<'_> {
+impl OperationWriter<'_> {
     /// Adds a path with the parameters in its URL.
-    fn insert(
+    fn insert_path(
         &self,
         paths: &mut Map<String, Value>,
         path: String,
@@ -99,10 +127,10 @@ impl Writer<'_> {
             [("name", "name of the object"), ("namespace", "namespace of the object")]
         {
             if path.contains(&format!("{{{name}}}")) {
-                parameters.push(self.parameter(name, "path", "string", description));
+                parameters.push(self.build_parameter(name, "path", "string", description));
             }
         }
-        parameters.push(self.parameter(
+        parameters.push(self.build_parameter(
             "pretty",
             "query",
             "string",
@@ -112,27 +140,29 @@ impl Writer<'_> {
         paths.insert(path, Value::Object(operations));
     }
 
-    fn list(&self, verb: &str, schema: &str) -> Value {
-        self.operation(verb, "list", None, LIST, None, &format!("{schema}List"))
+    fn list_operation(&self, verb: &str, schema: &str) -> Value {
+        self.build_operation(verb, "list", None, LIST_PARAMETERS, None, &format!("{schema}List"))
     }
 
-    fn subresource(&self, sub: &Subresource) -> Map<String, Value> {
+    fn subresource_operations(&self, sub: &Subresource) -> Map<String, Value> {
         // A subresource without a kind is a streaming connection.
-        let own = self.resource;
-        let schema = match (sub.group, sub.version, sub.kind) == (own.group, own.version, own.kind)
-        {
-            true => Some(name_of(own)),
-            false => name_of_kind(sub.group, sub.version, sub.kind),
+        let resource = self.resource;
+        let has_kind_of_resource =
+            (sub.group, sub.version, sub.kind) == (resource.group, resource.version, resource.kind);
+        let schema = if has_kind_of_resource {
+            Some(schema_name_of(resource))
+        } else {
+            schema_name_of_kind(sub.group, sub.version, sub.kind)
         };
         let schema = schema.filter(|_| sub.name != "log");
         let mut operations = Map::new();
         for verb in sub.verbs {
             let (method, name, parameters) = match *verb {
-                "get" => ("get", "read", READ),
-                "update" => ("put", "replace", WRITE),
-                "patch" => ("patch", "patch", PATCHES),
-                "create" => ("post", "create", WRITE),
-                _ => ("delete", "delete", DELETE),
+                "get" => ("get", "read", READ_PARAMETERS),
+                "update" => ("put", "replace", WRITE_PARAMETERS),
+                "patch" => ("patch", "patch", PATCH_PARAMETERS),
+                "create" => ("post", "create", WRITE_PARAMETERS),
+                _ => ("delete", "delete", DELETE_PARAMETERS),
             };
             let operation = match &schema {
                 Some(schema) => {
@@ -142,12 +172,12 @@ impl Writer<'_> {
                         "delete" => Some(DELETE_OPTIONS),
                         _ => Some(schema.as_str()),
                     };
-                    self.operation(name, method, Some(sub), parameters, body, schema)
+                    self.build_operation(name, method, Some(sub), parameters, body, schema)
                 }
                 None if sub.name == "log" => {
-                    self.operation("read", "get", Some(sub), LOG, None, "")
+                    self.build_operation("read", "get", Some(sub), LOG_PARAMETERS, None, "")
                 }
-                None => self.operation(
+                None => self.build_operation(
                     &format!("connect {method}"),
                     "connect",
                     Some(sub),
@@ -162,56 +192,60 @@ impl Writer<'_> {
     }
 
     /// One operation. Without a schema name its response is text.
-    fn operation(
+    fn build_operation(
         &self,
         verb: &str,
         action: &str,
         sub: Option<&Subresource>,
-        parameters: &[Parameter],
+        parameters: &[QueryParameter],
         body: Option<&str>,
-        answer: &str,
+        response: &str,
     ) -> Value {
         let resource = self.resource;
         let (group, version, kind) = match sub {
             Some(sub) => (sub.group, sub.version, sub.kind),
             None => (resource.group, resource.version, resource.kind),
         };
-        let mut parameters: Vec<Value> =
-            parameters.iter().map(|p| self.parameter(p.0, "query", p.1, p.2)).collect();
+        let mut parameters: Vec<Value> = parameters
+            .iter()
+            .map(|&(name, r#type, description)| {
+                self.build_parameter(name, "query", r#type, description)
+            })
+            .collect();
         let mut operation = json!({
-            "description": self.describe(verb, sub),
-            "operationId": self.id(verb, sub),
-            "tags": [tag(resource)],
+            "description": self.operation_description(verb, sub),
+            "operationId": self.operation_id(verb, sub),
+            "tags": [group_version_tag(resource)],
             "x-kubernetes-action": action,
             "x-kubernetes-group-version-kind": {"group": group, "version": version, "kind": kind},
         });
-        let content = ["application/json", "application/yaml"];
+        let response_types = ["application/json", "application/yaml"];
         // kubectl sends a strategic merge patch wherever one is listed, and custom kinds refuse it.
         let mut patch_types = PATCH_TYPES.to_vec();
         if resource.behaviour.custom().is_some() {
             patch_types.retain(|name| !name.contains("strategic"));
         }
         match self.dialect {
-            Dialect::V2 => {
+            OpenApiVersion::V2 => {
                 operation.put(
                     &["consumes"],
                     if action == "patch" { json!(patch_types) } else { json!(["*/*"]) },
                 );
                 operation.put(
                     &["produces"],
-                    if answer.is_empty() { json!(["*/*"]) } else { json!(content) },
+                    if response.is_empty() { json!(["*/*"]) } else { json!(response_types) },
                 );
                 operation.put(&["schemes"], json!(["https"]));
                 if let Some(body) = body {
                     let required = body != DELETE_OPTIONS;
                     parameters.push(json!({
-                        "name": "body", "in": "body", "required": required, "schema": self.dialect.refer(body),
+                        "name": "body", "in": "body", "required": required, "schema": self.dialect.schema_reference(body),
                     }));
                 }
-                let schema = if answer.is_empty() {
+                let schema = if response.is_empty() {
                     json!({"type": "string"})
                 } else {
-                    self.dialect.refer(answer)
+                    self.dialect.schema_reference(response)
                 };
                 operation.put(
                     &["responses"],
@@ -221,26 +255,29 @@ impl Writer<'_> {
                     }),
                 );
             }
-            Dialect::V3 => {
+            OpenApiVersion::V3 => {
                 if let Some(body) = body {
                     let types = if action == "patch" { &patch_types[..] } else { &["*/*"] };
                     operation.put(
                         &["requestBody"],
-                        json!({"content": self.content(types, self.dialect.refer(body))}),
+                        json!({"content": self.content_by_media_type(types, self.dialect.schema_reference(body))}),
                     );
                     // As upstream, only required bodies have this field.
                     if body != DELETE_OPTIONS {
                         operation.put(&["requestBody", "required"], true);
                     }
                 }
-                let answer = match answer {
-                    "" => self.content(&["*/*"], json!({"type": "string"})),
-                    answer => self.content(&content, self.dialect.refer(answer)),
+                let response_content = match response {
+                    "" => self.content_by_media_type(&["*/*"], json!({"type": "string"})),
+                    response => self.content_by_media_type(
+                        &response_types,
+                        self.dialect.schema_reference(response),
+                    ),
                 };
                 operation.put(
                     &["responses"],
                     json!({
-                        "200": {"description": "OK", "content": answer},
+                        "200": {"description": "OK", "content": response_content},
                         "401": {"description": "Unauthorized"},
                     }),
                 );
@@ -252,27 +289,33 @@ impl Writer<'_> {
         operation
     }
 
-    fn content(&self, types: &[&str], schema: Value) -> Value {
+    fn content_by_media_type(&self, types: &[&str], schema: Value) -> Value {
         types.iter().map(|name| ((*name).to_owned(), json!({"schema": schema}))).collect()
     }
 
-    fn parameter(&self, name: &str, place: &str, r#type: &str, description: &str) -> Value {
-        let mut parameter = json!({"name": name, "in": place, "description": description});
+    fn build_parameter(
+        &self,
+        name: &str,
+        location: &str,
+        r#type: &str,
+        description: &str,
+    ) -> Value {
+        let mut parameter = json!({"name": name, "in": location, "description": description});
         let schema = json!({"type": r#type, "uniqueItems": true});
         match self.dialect {
-            Dialect::V3 => parameter.put(&["schema"], schema),
-            Dialect::V2 => {
+            OpenApiVersion::V3 => parameter.put(&["schema"], schema),
+            OpenApiVersion::V2 => {
                 parameter.put(&["type"], schema["type"].clone());
                 parameter.put(&["uniqueItems"], true);
             }
         }
-        if place == "path" {
+        if location == "path" {
             parameter.put(&["required"], true);
         }
         parameter
     }
 
-    fn describe(&self, verb: &str, sub: Option<&Subresource>) -> String {
+    fn operation_description(&self, verb: &str, sub: Option<&Subresource>) -> String {
         let kind = self.resource.kind;
         match (verb, sub) {
             ("list" | "listForAllNamespaces", _) => format!("list or watch objects of kind {kind}"),
@@ -284,29 +327,30 @@ impl Writer<'_> {
     }
 
     /// The operation's id, such as `readAppsV1NamespacedDeploymentStatus`.
-    fn id(&self, verb: &str, sub: Option<&Subresource>) -> String {
+    fn operation_id(&self, verb: &str, sub: Option<&Subresource>) -> String {
         let resource = self.resource;
-        let everywhere = verb == "listForAllNamespaces";
-        let scope = if resource.namespaced && !everywhere { "Namespaced" } else { "" };
+        let in_all_namespaces = verb == "listForAllNamespaces";
+        let scope = if resource.namespaced && !in_all_namespaces { "Namespaced" } else { "" };
         let subject = format!(
             "{scope}{}{}",
             resource.kind,
-            sub.map_or_else(String::new, |sub| capital(sub.name))
+            sub.map_or_else(String::new, |sub| capitalize(sub.name))
         );
-        let place = format!("{}{}", group_name(resource.group), capital(resource.version));
+        let group_version =
+            format!("{}{}", camel_case_group(resource.group), capitalize(resource.version));
         if let Some(method) = verb.strip_prefix("connect ") {
-            return format!("connect{place}{}{subject}", capital(method));
+            return format!("connect{group_version}{}{subject}", capitalize(method));
         }
         match verb {
-            "listForAllNamespaces" => format!("list{place}{subject}ForAllNamespaces"),
-            "deleteCollection" => format!("delete{place}Collection{subject}"),
-            _ => format!("{verb}{place}{subject}"),
+            "listForAllNamespaces" => format!("list{group_version}{subject}ForAllNamespaces"),
+            "deleteCollection" => format!("delete{group_version}Collection{subject}"),
+            _ => format!("{verb}{group_version}{subject}"),
         }
     }
 }
 
 /// Name, type and description of a query parameter.
-type Parameter = (&'static str, &'static str, &'static str);
+type QueryParameter = (&'static str, &'static str, &'static str);
 
 const PATCH_TYPES: &[&str] = &[
     "application/json-patch+json",
@@ -315,71 +359,75 @@ const PATCH_TYPES: &[&str] = &[
     "application/apply-patch+yaml",
 ];
 
-const DRY_RUN: Parameter =
+const DRY_RUN: QueryParameter =
     ("dryRun", "string", "When present, modifications are not persisted. The only value is All.");
-const FIELD_MANAGER: Parameter =
+const FIELD_MANAGER: QueryParameter =
     ("fieldManager", "string", "Name of the actor that makes the changes.");
-const FIELD_VALIDATION: Parameter = (
+const FIELD_VALIDATION: QueryParameter = (
     "fieldValidation",
     "string",
     "What happens to unknown and duplicate fields: Ignore drops them, Warn drops them with a warning, Strict refuses the request.",
 );
-const FORCE: Parameter =
+const FORCE: QueryParameter =
     ("force", "boolean", "Takes over fields that others own. Only for apply patches.");
-const GRACE_PERIOD: Parameter =
+const GRACE_PERIOD: QueryParameter =
     ("gracePeriodSeconds", "integer", "Seconds before the object is deleted.");
-const ORPHAN: Parameter = ("orphanDependents", "boolean", "Deprecated: use propagationPolicy.");
-const PROPAGATION: Parameter = (
+const ORPHAN: QueryParameter =
+    ("orphanDependents", "boolean", "Deprecated: use propagationPolicy.");
+const PROPAGATION: QueryParameter = (
     "propagationPolicy",
     "string",
     "What happens to dependent objects: Orphan, Background or Foreground.",
 );
-const LABELS: Parameter = ("labelSelector", "string", "Restricts the objects by their labels.");
-const FIELDS: Parameter = ("fieldSelector", "string", "Restricts the objects by their fields.");
-const LIMIT: Parameter = ("limit", "integer", "Most objects to return at once.");
-const CONTINUE: Parameter = ("continue", "string", "Where the list before ended.");
-const VERSION: Parameter =
+const LABEL_SELECTOR: QueryParameter =
+    ("labelSelector", "string", "Restricts the objects by their labels.");
+const FIELD_SELECTOR: QueryParameter =
+    ("fieldSelector", "string", "Restricts the objects by their fields.");
+const LIMIT: QueryParameter = ("limit", "integer", "Most objects to return at once.");
+const CONTINUE: QueryParameter = ("continue", "string", "Where the list before ended.");
+const RESOURCE_VERSION: QueryParameter =
     ("resourceVersion", "string", "The version that the answer must have seen.");
-const VERSION_MATCH: Parameter =
+const RESOURCE_VERSION_MATCH: QueryParameter =
     ("resourceVersionMatch", "string", "How resourceVersion is meant.");
-const TIMEOUT: Parameter = ("timeoutSeconds", "integer", "How long the call may take.");
-const WATCH: Parameter = ("watch", "boolean", "Stream the changes instead of returning a list.");
-const BOOKMARKS: Parameter =
+const TIMEOUT: QueryParameter = ("timeoutSeconds", "integer", "How long the call may take.");
+const WATCH: QueryParameter =
+    ("watch", "boolean", "Stream the changes instead of returning a list.");
+const BOOKMARKS: QueryParameter =
     ("allowWatchBookmarks", "boolean", "Send events that only tell the version.");
-const INITIAL_EVENTS: Parameter =
+const INITIAL_EVENTS: QueryParameter =
     ("sendInitialEvents", "boolean", "Begin a watch with the objects that exist.");
 
-const READ: &[Parameter] = &[];
-const WRITE: &[Parameter] = &[DRY_RUN, FIELD_MANAGER, FIELD_VALIDATION];
-const PATCHES: &[Parameter] = &[DRY_RUN, FIELD_MANAGER, FIELD_VALIDATION, FORCE];
-const DELETE: &[Parameter] = &[DRY_RUN, GRACE_PERIOD, ORPHAN, PROPAGATION];
-const LIST: &[Parameter] = &[
+const READ_PARAMETERS: &[QueryParameter] = &[];
+const WRITE_PARAMETERS: &[QueryParameter] = &[DRY_RUN, FIELD_MANAGER, FIELD_VALIDATION];
+const PATCH_PARAMETERS: &[QueryParameter] = &[DRY_RUN, FIELD_MANAGER, FIELD_VALIDATION, FORCE];
+const DELETE_PARAMETERS: &[QueryParameter] = &[DRY_RUN, GRACE_PERIOD, ORPHAN, PROPAGATION];
+const LIST_PARAMETERS: &[QueryParameter] = &[
     BOOKMARKS,
     CONTINUE,
-    FIELDS,
-    LABELS,
+    FIELD_SELECTOR,
+    LABEL_SELECTOR,
     LIMIT,
-    VERSION,
-    VERSION_MATCH,
+    RESOURCE_VERSION,
+    RESOURCE_VERSION_MATCH,
     INITIAL_EVENTS,
     TIMEOUT,
     WATCH,
 ];
-const LIST_AND_DELETE: &[Parameter] = &[
+const DELETE_COLLECTION_PARAMETERS: &[QueryParameter] = &[
     CONTINUE,
     DRY_RUN,
-    FIELDS,
+    FIELD_SELECTOR,
     GRACE_PERIOD,
-    LABELS,
+    LABEL_SELECTOR,
     LIMIT,
     ORPHAN,
     PROPAGATION,
-    VERSION,
-    VERSION_MATCH,
+    RESOURCE_VERSION,
+    RESOURCE_VERSION_MATCH,
     INITIAL_EVENTS,
     TIMEOUT,
 ];
-const LOG: &[Parameter] = &[
+const LOG_PARAMETERS: &[QueryParameter] = &[
     ("container", "string", "The container, if the pod has more than one."),
     ("follow", "boolean", "Go on with what is written from now on."),
     ("limitBytes", "integer", "Most bytes to return."),
@@ -389,23 +437,23 @@ const LOG: &[Parameter] = &[
     ("timestamps", "boolean", "Begin each line with its time."),
 ];
 
-fn tag(resource: &Resource) -> String {
+fn group_version_tag(resource: &Resource) -> String {
     let group = resource.group.strip_suffix(".k8s.io").unwrap_or(resource.group);
     let mut words: Vec<String> = group.split('.').map(str::to_owned).collect();
     for word in words.iter_mut().skip(1) {
-        *word = capital(word);
+        *word = capitalize(word);
     }
     let group = if group.is_empty() { "core".to_owned() } else { words.concat() };
     format!("{group}_{}", resource.version)
 }
 
 /// `RbacAuthorization` of `rbac.authorization.k8s.io`.
-fn group_name(group: &str) -> String {
+fn camel_case_group(group: &str) -> String {
     let group = group.strip_suffix(".k8s.io").unwrap_or(group);
-    if group.is_empty() { "Core".to_owned() } else { group.split('.').map(capital).collect() }
+    if group.is_empty() { "Core".to_owned() } else { group.split('.').map(capitalize).collect() }
 }
 
-fn capital(word: &str) -> String {
+fn capitalize(word: &str) -> String {
     let mut chars = word.chars();
     chars.next().map_or_else(String::new, |first| first.to_uppercase().chain(chars).collect())
 }

@@ -7,21 +7,21 @@
 use prost::{Message, Oneof};
 use serde_json::{Map, Value};
 
-pub(super) fn is_document(bytes: &[u8]) -> bool {
+pub(super) fn is_v2_document(bytes: &[u8]) -> bool {
     Document::decode(bytes).is_ok_and(|document| document.swagger == "2.0")
 }
 
 /// Encodes a version 2 document.
-pub(super) fn encode(document: &Value) -> Vec<u8> {
+pub(super) fn encode_v2_document(document: &Value) -> Vec<u8> {
     Document {
-        swagger: text(&document["swagger"]),
+        swagger: string_or_empty(&document["swagger"]),
         info: Some(Info {
-            title: text(&document["info"]["title"]),
-            version: text(&document["info"]["version"]),
+            title: string_or_empty(&document["info"]["title"]),
+            version: string_or_empty(&document["info"]["version"]),
         }),
-        paths: Some(Paths { path: named(&document["paths"], NamedPathItem::new) }),
+        paths: Some(Paths { path: convert_entries(&document["paths"], NamedPathItem::new) }),
         definitions: Some(Definitions {
-            additional_properties: named(&document["definitions"], NamedSchema::new),
+            additional_properties: convert_entries(&document["definitions"], NamedSchema::new),
         }),
     }
     .encode_to_vec()
@@ -276,7 +276,7 @@ impl NamedPathItem {
             post: operation("post"),
             delete: operation("delete"),
             patch: operation("patch"),
-            parameters: parameters(item),
+            parameters: parameters_of(item),
         };
         NamedPathItem { name: name.to_owned(), value: Some(value) }
     }
@@ -285,17 +285,17 @@ impl NamedPathItem {
 impl Operation {
     fn new(operation: &Value) -> Operation {
         Operation {
-            tags: texts(&operation["tags"]),
-            description: text(&operation["description"]),
-            operation_id: text(&operation["operationId"]),
-            produces: texts(&operation["produces"]),
-            consumes: texts(&operation["consumes"]),
-            parameters: parameters(operation),
+            tags: to_string_list(&operation["tags"]),
+            description: string_or_empty(&operation["description"]),
+            operation_id: string_or_empty(&operation["operationId"]),
+            produces: to_string_list(&operation["produces"]),
+            consumes: to_string_list(&operation["consumes"]),
+            parameters: parameters_of(operation),
             responses: Some(Responses {
-                response_code: named(&operation["responses"], NamedResponseValue::new),
+                response_code: convert_entries(&operation["responses"], NamedResponseValue::new),
             }),
-            schemes: texts(&operation["schemes"]),
-            vendor_extension: extensions(operation),
+            schemes: to_string_list(&operation["schemes"]),
+            vendor_extension: vendor_extensions(operation),
         }
     }
 }
@@ -303,7 +303,7 @@ impl Operation {
 impl NamedResponseValue {
     fn new(name: &str, response: &Value) -> NamedResponseValue {
         let response = Response {
-            description: text(&response["description"]),
+            description: string_or_empty(&response["description"]),
             schema: response
                 .get("schema")
                 .map(|schema| SchemaItem { schema: Some(Schema::new(schema)) }),
@@ -325,32 +325,34 @@ impl Schema {
     fn new(schema: &Value) -> Schema {
         let boxed = |inner: &Value| Box::new(SchemaItem { schema: Some(Schema::new(inner)) });
         Schema {
-            reference: text(&schema["$ref"]),
-            format: text(&schema["format"]),
-            description: text(&schema["description"]),
-            required: texts(&schema["required"]),
+            reference: string_or_empty(&schema["$ref"]),
+            format: string_or_empty(&schema["format"]),
+            description: string_or_empty(&schema["description"]),
+            required: to_string_list(&schema["required"]),
             additional_properties: schema.get("additionalProperties").map(boxed),
-            r#type: schema.get("type").map(|name| TypeItem { value: vec![text(name)] }),
+            r#type: schema.get("type").map(|name| TypeItem { value: vec![string_or_empty(name)] }),
             items: schema.get("items").map(|items| ItemsItem { schema: vec![Schema::new(items)] }),
-            properties: schema
-                .get("properties")
-                .map(|all| Definitions { additional_properties: named(all, NamedSchema::new) }),
-            vendor_extension: extensions(schema),
+            properties: schema.get("properties").map(|properties| Definitions {
+                additional_properties: convert_entries(properties, NamedSchema::new),
+            }),
+            vendor_extension: vendor_extensions(schema),
         }
     }
 }
 
-fn parameters(of: &Value) -> Vec<ParametersItem> {
-    let all = of["parameters"].as_array().into_iter().flatten();
-    all.map(|parameter| ParametersItem { parameter: Some(Parameter::new(parameter)) }).collect()
+fn parameters_of(parent: &Value) -> Vec<ParametersItem> {
+    let parameters = parent["parameters"].as_array().into_iter().flatten();
+    parameters
+        .map(|parameter| ParametersItem { parameter: Some(Parameter::new(parameter)) })
+        .collect()
 }
 
 impl Parameter {
     fn new(parameter: &Value) -> Parameter {
-        let name = text(&parameter["name"]);
-        let description = text(&parameter["description"]);
-        let r#in = text(&parameter["in"]);
-        let r#type = text(&parameter["type"]);
+        let name = string_or_empty(&parameter["name"]);
+        let description = string_or_empty(&parameter["description"]);
+        let r#in = string_or_empty(&parameter["in"]);
+        let r#type = string_or_empty(&parameter["type"]);
         let required = parameter["required"] == true;
         let unique_items = parameter["uniqueItems"] == true;
         let non_body = match r#in.as_str() {
@@ -378,26 +380,28 @@ impl Parameter {
 
 /// Extension fields, which begin with `x-`. Their values are encoded as YAML, a
 /// superset of JSON.
-fn extensions(of: &Value) -> Vec<NamedAny> {
-    let all = of.as_object().into_iter().flatten().filter(|(name, _)| name.starts_with("x-"));
-    all.map(|(name, value)| NamedAny {
-        name: name.clone(),
-        value: Some(Any { yaml: format!("{value}\n") }),
-    })
-    .collect()
+fn vendor_extensions(object: &Value) -> Vec<NamedAny> {
+    let extensions =
+        object.as_object().into_iter().flatten().filter(|(name, _)| name.starts_with("x-"));
+    extensions
+        .map(|(name, value)| NamedAny {
+            name: name.clone(),
+            value: Some(Any { yaml: format!("{value}\n") }),
+        })
+        .collect()
 }
 
-fn named<T>(map: &Value, make: fn(&str, &Value) -> T) -> Vec<T> {
+fn convert_entries<T>(map: &Value, convert: fn(&str, &Value) -> T) -> Vec<T> {
     let empty = Map::new();
-    map.as_object().unwrap_or(&empty).iter().map(|(name, value)| make(name, value)).collect()
+    map.as_object().unwrap_or(&empty).iter().map(|(name, value)| convert(name, value)).collect()
 }
 
-fn text(value: &Value) -> String {
+fn string_or_empty(value: &Value) -> String {
     value.as_str().unwrap_or_default().to_owned()
 }
 
-fn texts(values: &Value) -> Vec<String> {
-    values.as_array().into_iter().flatten().map(text).collect()
+fn to_string_list(values: &Value) -> Vec<String> {
+    values.as_array().into_iter().flatten().map(string_or_empty).collect()
 }
 
 #[cfg(test)]
@@ -420,7 +424,7 @@ mod tests {
             }},
             "definitions": {"P": {"type": "object", "properties": {"a": {"$ref": "#/definitions/Q"}}}},
         });
-        let decoded = Document::decode(encode(&document).as_slice()).unwrap();
+        let decoded = Document::decode(encode_v2_document(&document).as_slice()).unwrap();
         let path = decoded.paths.unwrap().path.remove(0).value.unwrap();
         let patch = path.patch.unwrap();
         assert_eq!(patch.vendor_extension[0].name, "x-kubernetes-group-version-kind");

@@ -5,63 +5,68 @@ use std::collections::BTreeMap;
 
 use serde_json::{Map, Value, json};
 
-use super::{Dialect, legacy};
+use super::{OpenApiVersion, legacy};
 use crate::catalogue::Resource;
 use crate::custom;
 use crate::shape::{Field, ListType, Merge, Shape, Struct};
 use crate::untyped::Place as _;
 
-const META: &str = "io.k8s.apimachinery.pkg.apis.meta.v1.";
+const META_V1_PREFIX: &str = "io.k8s.apimachinery.pkg.apis.meta.v1.";
 pub(super) const PATCH: &str = "io.k8s.apimachinery.pkg.apis.meta.v1.Patch";
 pub(super) const DELETE_OPTIONS: &str = "io.k8s.apimachinery.pkg.apis.meta.v1.DeleteOptions";
 pub(super) const STATUS: &str = "io.k8s.apimachinery.pkg.apis.meta.v1.Status";
 
 /// Greatest size in bytes of the definitions whose schemas are in the version 2
 /// document. It has all kinds at once, and takes many times the memory of its text.
-const MAX_CUSTOM: usize = 16 << 20;
+const MAX_CRD_BYTES_IN_V2: usize = 16 << 20;
 
 /// The schemas of these resources, their lists, and all referenced types.
-pub(super) fn of<'a>(
+pub(super) fn build_schemas<'a>(
     resources: impl Iterator<Item = &'a Resource>,
-    dialect: Dialect,
+    dialect: OpenApiVersion,
 ) -> Map<String, Value> {
-    let mut schemas = common();
+    let mut schemas = common_schemas();
     let mut kinds: BTreeMap<String, Vec<Value>> = BTreeMap::new();
     let mut groups: Vec<(&str, &str)> = Vec::new();
     // Types of removed versions with their current names.
-    let mut current: BTreeMap<String, String> = BTreeMap::new();
+    let mut current_names: BTreeMap<String, String> = BTreeMap::new();
     let mut custom_bytes = 0;
     for resource in resources {
-        let name = name_of(resource);
+        let name = schema_name_of(resource);
         let custom = resource.behaviour.custom();
         custom_bytes += custom.as_ref().map_or(0, |kind| kind.definition().size());
-        let mut schema = if dialect == Dialect::V2 && custom_bytes > MAX_CUSTOM {
+        let mut schema = if dialect == OpenApiVersion::V2 && custom_bytes > MAX_CRD_BYTES_IN_V2 {
             json!({"type": "object", "x-kubernetes-preserve-unknown-fields": true})
         } else {
             resource.behaviour.schema()
         };
-        if custom.is_some() && dialect == Dialect::V2 {
-            custom::openapi::simplify(&mut schema);
+        if custom.is_some() && dialect == OpenApiVersion::V2 {
+            custom::openapi::convert_to_v2(&mut schema);
         }
         if let Some(Value::Object(mut definitions)) =
             schema.as_object_mut().and_then(|s| s.remove("$defs"))
         {
-            current.extend(legacy::set_apart(resource, &name, &mut schema, &mut definitions));
+            current_names.extend(legacy::separate_legacy_types(
+                resource,
+                &name,
+                &mut schema,
+                &mut definitions,
+            ));
             // The core group comes first. Dropped kinds bring only outlines of its types.
             for (name, definition) in definitions {
                 schemas.entry(name).or_insert(definition);
             }
         }
-        kinds.entry(name.clone()).or_default().push(gvk(
+        kinds.entry(name.clone()).or_default().push(group_version_kind(
             resource.group,
             resource.version,
             resource.kind,
         ));
         if resource.verbs.contains(&"list") {
-            let list = list_of(resource, &schema, &name);
+            let list = list_schema_of(resource, &schema, &name);
             let list_name = format!("{name}List");
             let kind = resource.list_kind();
-            kinds.entry(list_name.clone()).or_default().push(gvk(
+            kinds.entry(list_name.clone()).or_default().push(group_version_kind(
                 resource.group,
                 resource.version,
                 &kind,
@@ -73,21 +78,22 @@ pub(super) fn of<'a>(
     }
     groups.sort_unstable();
     groups.dedup();
-    let everywhere =
-        |kind: &str| groups.iter().map(|(group, version)| gvk(group, version, kind)).collect();
-    kinds.insert(DELETE_OPTIONS.to_owned(), everywhere("DeleteOptions"));
-    kinds.insert(STATUS.to_owned(), vec![gvk("", "v1", "Status")]);
+    let in_all_groups = |kind: &str| {
+        groups.iter().map(|(group, version)| group_version_kind(group, version, kind)).collect()
+    };
+    kinds.insert(DELETE_OPTIONS.to_owned(), in_all_groups("DeleteOptions"));
+    kinds.insert(STATUS.to_owned(), vec![group_version_kind("", "v1", "Status")]);
     for (name, group, version) in [
         ("io.k8s.api.autoscaling.v1.Scale", "autoscaling", "v1"),
         ("io.k8s.api.policy.v1.Eviction", "policy", "v1"),
         ("io.k8s.api.authentication.v1.TokenRequest", "authentication.k8s.io", "v1"),
     ] {
         let kind = name.rsplit('.').next().unwrap_or(name);
-        kinds.insert(name.to_owned(), vec![gvk(group, version, kind)]);
+        kinds.insert(name.to_owned(), vec![group_version_kind(group, version, kind)]);
     }
 
     for (name, schema) in &mut schemas {
-        finish(current.get(name).unwrap_or(name), schema, dialect);
+        adapt_schema_for_document(current_names.get(name).unwrap_or(name), schema, dialect);
         if let (Some(kinds), Value::Object(schema)) = (kinds.remove(name), schema) {
             schema.insert("x-kubernetes-group-version-kind".into(), Value::Array(kinds));
         }
@@ -96,9 +102,11 @@ pub(super) fn of<'a>(
 }
 
 /// The name of a resource's schema. A removed version keeps its own name.
-pub(super) fn name_of(resource: &Resource) -> String {
+pub(super) fn schema_name_of(resource: &Resource) -> String {
     match (resource.behaviour.shape(), resource.legacy) {
-        (None, None) => custom::openapi::name(resource.group, resource.version, resource.kind),
+        (None, None) => {
+            custom::openapi::schema_name(resource.group, resource.version, resource.kind)
+        }
         (Some(shape), None) => shape.full_name(),
         (Some(shape), Some(legacy)) if legacy.own_type => shape.full_name(),
         _ => {
@@ -110,15 +118,15 @@ pub(super) fn name_of(resource: &Resource) -> String {
 
 /// The name of the schema of a subresource's kind, if it has one. Options of
 /// streams are query parameters.
-pub(super) fn name_of_kind(group: &str, version: &str, kind: &str) -> Option<String> {
+pub(super) fn schema_name_of_kind(group: &str, version: &str, kind: &str) -> Option<String> {
     if let Some(resource) = crate::catalogue::find_kind(group, version, kind) {
-        return Some(name_of(resource));
+        return Some(schema_name_of(resource));
     }
     Struct::of_kind(group, version, kind).map(Struct::full_name)
 }
 
 /// Schemas in every document: the kinds of subresources, deletions and errors.
-fn common() -> Map<String, Value> {
+fn common_schemas() -> Map<String, Value> {
     skiff_codec::schemas::definitions([
         DELETE_OPTIONS,
         PATCH,
@@ -132,7 +140,7 @@ fn common() -> Map<String, Value> {
     ])
 }
 
-fn list_of(resource: &Resource, schema: &Value, name: &str) -> Value {
+fn list_schema_of(resource: &Resource, schema: &Value, name: &str) -> Value {
     json!({
         "description": format!("{} is a list of {} objects.", resource.list_kind(), resource.kind),
         "type": "object",
@@ -142,7 +150,7 @@ fn list_of(resource: &Resource, schema: &Value, name: &str) -> Value {
             "kind": schema["properties"]["kind"],
             "metadata": {
                 "description": "Standard list metadata.",
-                "$ref": format!("#/$defs/{META}ListMeta"),
+                "$ref": format!("#/$defs/{META_V1_PREFIX}ListMeta"),
             },
             "items": {
                 "description": "The objects.",
@@ -153,16 +161,16 @@ fn list_of(resource: &Resource, schema: &Value, name: &str) -> Value {
     })
 }
 
-fn gvk(group: &str, version: &str, kind: &str) -> Value {
+fn group_version_kind(group: &str, version: &str, kind: &str) -> Value {
     json!({"group": group, "version": version, "kind": kind})
 }
 
 /// Turns a generated schema into one of the document. `name` is the current
 /// type, which has the merge strategies.
-fn finish(name: &str, schema: &mut Value, dialect: Dialect) {
-    if let Some(mut special) = special(name, dialect) {
-        special.put(&["description"], schema["description"].clone());
-        *schema = special;
+fn adapt_schema_for_document(name: &str, schema: &mut Value, dialect: OpenApiVersion) {
+    if let Some(mut replacement) = schema_override(name, dialect) {
+        replacement.put(&["description"], schema["description"].clone());
+        *schema = replacement;
         return;
     }
     rewrite_references(schema, dialect);
@@ -178,7 +186,7 @@ fn finish(name: &str, schema: &mut Value, dialect: Dialect) {
             map.remove("required");
         }
     }
-    match required(name) {
+    match required_fields_override(name) {
         Some([]) => _ = map.remove("required"),
         Some(fields) => _ = map.insert("required".into(), json!(fields)),
         None => {}
@@ -190,8 +198,8 @@ fn finish(name: &str, schema: &mut Value, dialect: Dialect) {
     let Some(Value::Object(properties)) = map.get_mut("properties") else { return };
     for field in &shape.fields {
         if let Some(Value::Object(property)) = properties.get_mut(field.name) {
-            property.extend(extensions(field));
-            if dialect == Dialect::V3
+            property.extend(merge_strategy_extensions(field));
+            if dialect == OpenApiVersion::V3
                 && let Some(default) = field.default
             {
                 property.insert("default".into(), json!(default));
@@ -201,7 +209,7 @@ fn finish(name: &str, schema: &mut Value, dialect: Dialect) {
 }
 
 /// The required fields of types for which `k8s-openapi` differs from upstream's document.
-fn required(name: &str) -> Option<&'static [&'static str]> {
+fn required_fields_override(name: &str) -> Option<&'static [&'static str]> {
     Some(match name.strip_prefix("io.k8s.api.")? {
         "core.v1.ConfigMapEnvSource"
         | "core.v1.ConfigMapProjection"
@@ -217,12 +225,12 @@ fn required(name: &str) -> Option<&'static [&'static str]> {
 }
 
 /// Types with more than one JSON representation.
-fn special(name: &str, dialect: Dialect) -> Option<Value> {
+fn schema_override(name: &str, dialect: OpenApiVersion) -> Option<Value> {
     if let Some(name) = name.strip_prefix("io.k8s.apiextensions-apiserver.pkg.apis.") {
         // Without a type they take any value.
         return (name.ends_with(".JSON") || name.contains(".JSONSchemaPropsOr")).then(|| json!({}));
     }
-    let v3 = dialect == Dialect::V3;
+    let v3 = dialect == OpenApiVersion::V3;
     Some(match name.strip_prefix("io.k8s.apimachinery.pkg.")? {
         "api.resource.Quantity" if v3 => json!({"oneOf": [{"type": "string"}, {"type": "number"}]}),
         "api.resource.Quantity" => json!({"type": "string"}),
@@ -237,17 +245,19 @@ fn special(name: &str, dialect: Dialect) -> Option<Value> {
     })
 }
 
-fn rewrite_references(schema: &mut Value, dialect: Dialect) {
+fn rewrite_references(schema: &mut Value, dialect: OpenApiVersion) {
     match schema {
         Value::Array(items) => items.iter_mut().for_each(|item| rewrite_references(item, dialect)),
         Value::Object(map) => {
-            let name =
-                map.get("$ref").and_then(Value::as_str).and_then(|r| r.strip_prefix("#/$defs/"));
-            if let Some(reference) = name.map(|name| dialect.refer(name)) {
+            let name = map
+                .get("$ref")
+                .and_then(Value::as_str)
+                .and_then(|reference| reference.strip_prefix("#/$defs/"));
+            if let Some(reference) = name.map(|name| dialect.schema_reference(name)) {
                 map.remove("$ref");
                 match (dialect, reference) {
                     // Version 3 allows nothing beside a reference.
-                    (Dialect::V3, reference) if !map.is_empty() => {
+                    (OpenApiVersion::V3, reference) if !map.is_empty() => {
                         map.insert("allOf".into(), json!([reference]));
                     }
                     (_, Value::Object(reference)) => map.extend(reference),
@@ -261,9 +271,10 @@ fn rewrite_references(schema: &mut Value, dialect: Dialect) {
 }
 
 /// The merge strategy of a field as upstream's extension fields.
-fn extensions(field: &Field) -> Map<String, Value> {
-    let mut all = Map::new();
-    let mut put = |name: &str, value: Value| all.insert(format!("x-kubernetes-{name}"), value);
+fn merge_strategy_extensions(field: &Field) -> Map<String, Value> {
+    let mut extensions = Map::new();
+    let mut put =
+        |name: &str, value: Value| extensions.insert(format!("x-kubernetes-{name}"), value);
     let mut strategies = Vec::new();
     match field.merge {
         Merge::ByKey(key) => {
@@ -294,5 +305,5 @@ fn extensions(field: &Field) -> Map<String, Value> {
         (Shape::Map(_), ListType::Atomic) => _ = put("map-type", json!("atomic")),
         _ => {}
     }
-    all
+    extensions
 }

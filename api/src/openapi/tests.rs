@@ -8,12 +8,12 @@ use super::*;
 use crate::catalogue;
 
 /// Collects the targets of all references below a value.
-fn references<'a>(value: &'a Value, found: &mut HashSet<&'a str>) {
+fn collect_references<'a>(value: &'a Value, targets: &mut HashSet<&'a str>) {
     match value {
-        Value::Array(items) => items.iter().for_each(|item| references(item, found)),
+        Value::Array(items) => items.iter().for_each(|item| collect_references(item, targets)),
         Value::Object(map) => {
-            found.extend(map.get("$ref").and_then(Value::as_str));
-            map.values().for_each(|value| references(value, found));
+            targets.extend(map.get("$ref").and_then(Value::as_str));
+            map.values().for_each(|value| collect_references(value, targets));
         }
         _ => {}
     }
@@ -35,11 +35,11 @@ fn index_names_every_group_version() {
     );
     // Each additional kind changes the hash of the whole list.
     let all: Vec<_> = catalogue::all().collect();
-    assert_eq!(hash_of(all.iter().copied()), hash_of_all(Catalogue::built_in()));
+    assert_eq!(hash_document_inputs(all.iter().copied()), hash_of_all(Catalogue::built_in()));
     for without in 0..all.len() {
-        let others = all.iter().copied().enumerate().filter(|(at, _)| *at != without);
+        let others = all.iter().copied().enumerate().filter(|(index, _)| *index != without);
         assert_ne!(
-            hash_of(others.map(|(_, kind)| kind)),
+            hash_document_inputs(others.map(|(_, kind)| kind)),
             hash_of_all(Catalogue::built_in()),
             "{}",
             all[without].kind
@@ -51,18 +51,18 @@ fn index_names_every_group_version() {
 #[test]
 fn references_resolve() {
     let document = v2(Catalogue::built_in());
-    let mut found = HashSet::new();
-    references(&document, &mut found);
-    for reference in found {
+    let mut targets = HashSet::new();
+    collect_references(&document, &mut targets);
+    for reference in targets {
         let name = reference.strip_prefix("#/definitions/").unwrap();
         assert!(document["definitions"].get(name).is_some(), "{reference}");
     }
     for (group, versions) in catalogue::groups() {
         for version in versions {
             let document = v3(Catalogue::built_in(), group, version).unwrap();
-            let mut found = HashSet::new();
-            references(&document, &mut found);
-            for reference in found {
+            let mut targets = HashSet::new();
+            collect_references(&document, &mut targets);
+            for reference in targets {
                 let name = reference.strip_prefix("#/components/schemas/").unwrap();
                 assert!(
                     document["components"]["schemas"].get(name).is_some(),
@@ -79,13 +79,13 @@ fn every_kind_has_a_schema_with_its_name() {
     for resource in catalogue::all() {
         let gvk =
             json!({"group": resource.group, "version": resource.version, "kind": resource.kind});
-        let has = |schema: &Value| {
+        let has_gvk = |schema: &Value| {
             schema["x-kubernetes-group-version-kind"]
                 .as_array()
                 .is_some_and(|all| all.contains(&gvk))
         };
         assert_eq!(
-            definitions.as_object().unwrap().values().filter(|schema| has(schema)).count(),
+            definitions.as_object().unwrap().values().filter(|schema| has_gvk(schema)).count(),
             1,
             "{gvk}"
         );
@@ -154,7 +154,7 @@ fn the_protobuf_form_is_not_empty() {
 }
 
 /// The schema of a kind's field `spec`.
-fn spec_of<'a>(definitions: &'a Value, name: &str) -> &'a Value {
+fn spec_schema_of<'a>(definitions: &'a Value, name: &str) -> &'a Value {
     let reference = definitions[name]["properties"]["spec"]["$ref"].as_str().unwrap();
     &definitions[reference.strip_prefix("#/definitions/").unwrap()]
 }
@@ -175,7 +175,7 @@ fn removed_workload_versions_need_no_selector() {
         ("apps.v1.StatefulSet", true),
     ];
     for (name, expected) in cases {
-        let spec = spec_of(&definitions, &format!("io.k8s.api.{name}"));
+        let spec = spec_schema_of(&definitions, &format!("io.k8s.api.{name}"));
         let required = spec["required"].as_array().into_iter().flatten();
         assert_eq!(required.into_iter().any(|field| field == "selector"), expected, "{name}");
         let selector = &spec["properties"]["selector"]["$ref"];
@@ -184,7 +184,7 @@ fn removed_workload_versions_need_no_selector() {
     }
     for kind in ["apps.v1.Deployment", "extensions.v1beta1.Deployment"] {
         let strategy =
-            &spec_of(&definitions, &format!("io.k8s.api.{kind}"))["properties"]["strategy"];
+            &spec_schema_of(&definitions, &format!("io.k8s.api.{kind}"))["properties"]["strategy"];
         assert_eq!(strategy["x-kubernetes-patch-strategy"], "retainKeys", "{kind}");
     }
 }
@@ -193,14 +193,14 @@ fn removed_workload_versions_need_no_selector() {
 fn removed_ingress_versions_have_their_own_backend() {
     let definitions = v2(Catalogue::built_in())["definitions"].take();
     for version in ["extensions.v1beta1", "networking.v1beta1"] {
-        let of = |name: &str| &definitions[format!("io.k8s.api.{version}.{name}")];
+        let schema_of = |name: &str| &definitions[format!("io.k8s.api.{version}.{name}")];
         let backend = format!("#/definitions/io.k8s.api.{version}.IngressBackend");
-        assert_eq!(of("IngressSpec")["properties"]["backend"]["$ref"], backend, "{version}");
-        assert_eq!(of("IngressSpec")["properties"].get("defaultBackend"), None, "{version}");
-        let path = of("HTTPIngressPath");
+        assert_eq!(schema_of("IngressSpec")["properties"]["backend"]["$ref"], backend, "{version}");
+        assert_eq!(schema_of("IngressSpec")["properties"].get("defaultBackend"), None, "{version}");
+        let path = schema_of("HTTPIngressPath");
         assert_eq!(path["properties"]["backend"]["$ref"], backend, "{version}");
         assert_eq!(path["required"], json!(["backend"]), "{version}");
-        let fields = &of("IngressBackend")["properties"];
+        let fields = &schema_of("IngressBackend")["properties"];
         assert_eq!(fields["serviceName"]["type"], "string", "{version}");
         let port = "#/definitions/io.k8s.apimachinery.pkg.util.intstr.IntOrString";
         assert_eq!(fields["servicePort"]["$ref"], port, "{version}");
@@ -239,9 +239,12 @@ fn removed_versions_have_schemas_with_their_own_fields() {
 
 #[test]
 fn clients_may_send_what_upstreams_schemas_allow() {
-    for dialect in [Dialect::V2, Dialect::V3] {
+    for dialect in [OpenApiVersion::V2, OpenApiVersion::V3] {
         let kinds = ["CustomResourceDefinition", "Pod", "PodPreset"];
-        let all = schemas::of(catalogue::all().filter(|one| kinds.contains(&one.kind)), dialect);
+        let all = schemas::build_schemas(
+            catalogue::all().filter(|resource| kinds.contains(&resource.kind)),
+            dialect,
+        );
         for end in ["", "SchemaPropsOrArray", "SchemaPropsOrBool", "SchemaPropsOrStringArray"] {
             let name =
                 format!("io.k8s.apiextensions-apiserver.pkg.apis.apiextensions.v1.JSON{end}");

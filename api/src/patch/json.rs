@@ -15,13 +15,13 @@ use super::PatchError;
 /// Operations per patch, upstream's limit.
 pub const MAX_OPERATIONS: usize = 10_000;
 /// Bytes that all `copy` operations of a patch may copy. Each can double the document.
-const MAX_COPIED: usize = 3 << 20;
+const MAX_COPIED_BYTES: usize = 3 << 20;
 /// Size to which copies may grow a document. Like the depth, it holds across all patches that
 /// webhooks and policies add to one request.
-const MAX_GROWN: usize = 2 * MAX_COPIED;
+const MAX_GROWN_BYTES: usize = 2 * MAX_COPIED_BYTES;
 /// Values that all operations of a patch may visit or shift: moves measure the
 /// moved value, and insertions shift the rest of a list.
-const MAX_TOUCHED: usize = 2_000_000;
+const MAX_TOUCHED_VALUES: usize = 2_000_000;
 /// Nesting depth of the patched document. Twice the limit of the JSON parser,
 /// and far below the depth at which recursion overflows the stack.
 const MAX_DEPTH: usize = 256;
@@ -29,9 +29,9 @@ const MAX_DEPTH: usize = 256;
 /// Applies a JSON patch. On an error the object is left half patched and must
 /// be dropped.
 pub fn apply_json(object: &mut Value, patch: &Value) -> Result<(), PatchError> {
-    let mut document = Document { root: object, copyable: None, touched: 0 };
+    let mut document = PatchedDocument { root: object, copy_bytes_left: None, touched_values: 0 };
     for (index, operation) in operations(patch)?.iter().enumerate() {
-        document.apply(operation).map_err(|Failure(error, why)| {
+        document.apply_operation(operation).map_err(|OperationFailure(error, why)| {
             let op = &operation["op"];
             let path = &operation["path"];
             error(format!("JSON patch: operation {index}, {op} at {path}: {why}"))
@@ -49,11 +49,11 @@ pub fn operations(patch: &Value) -> Result<&[Value], PatchError> {
     };
     match patch {
         Value::Null => Ok(&[]),
-        Value::Array(all) if all.len() > MAX_OPERATIONS => Err(PatchError::TooLarge(format!(
+        Value::Array(items) if items.len() > MAX_OPERATIONS => Err(PatchError::TooLarge(format!(
             "The allowed maximum operations in a JSON patch is {MAX_OPERATIONS}, got {}",
-            all.len()
+            items.len()
         ))),
-        Value::Array(all) if all.iter().all(is_operation) => Ok(all),
+        Value::Array(items) if items.iter().all(is_operation) => Ok(items),
         _ => Err(PatchError::Malformed(
             "error decoding JSON patch: expected a list of objects whose op, path and from are strings".to_owned(),
         )),
@@ -61,135 +61,163 @@ pub fn operations(patch: &Value) -> Result<&[Value], PatchError> {
 }
 
 /// Variant and cause of an operation's error.
-struct Failure(fn(String) -> PatchError, String);
+struct OperationFailure(fn(String) -> PatchError, String);
 
-fn unfit(why: impl Into<String>) -> Failure {
-    Failure(PatchError::Unprocessable, why.into())
+fn unprocessable_failure(why: impl Into<String>) -> OperationFailure {
+    OperationFailure(PatchError::Unprocessable, why.into())
 }
 
 /// The patched document, and the cost of the operations so far.
-struct Document<'a> {
+struct PatchedDocument<'a> {
     root: &'a mut Value,
     /// Bytes left to copy, measured at the first copy.
-    copyable: Option<usize>,
+    copy_bytes_left: Option<usize>,
     /// Values visited or shifted.
-    touched: usize,
+    touched_values: usize,
 }
 
-impl Document<'_> {
-    fn apply(&mut self, operation: &Value) -> Result<(), Failure> {
-        let text =
-            |field| operation[field].as_str().ok_or_else(|| unfit(format!("it has no {field}")));
-        let op = text("op")?;
-        let path = text("path")?;
+impl PatchedDocument<'_> {
+    fn apply_operation(&mut self, operation: &Value) -> Result<(), OperationFailure> {
+        let string_field = |field| {
+            operation[field]
+                .as_str()
+                .ok_or_else(|| unprocessable_failure(format!("it has no {field}")))
+        };
+        let op = string_field("op")?;
+        let path = string_field("path")?;
         let value = &operation["value"];
         match op {
-            "add" => self.add(path, value.clone())?,
-            "remove" => _ = self.remove(path)?,
-            "replace" => self.replace(path, value.clone())?,
+            "add" => self.add_at_path(path, value.clone())?,
+            "remove" => _ = self.remove_at_path(path)?,
+            "replace" => self.replace_at_path(path, value.clone())?,
             "move" => {
-                let moved = self.remove(text("from")?)?;
-                self.touched += count(&moved);
-                self.add(path, moved)?;
+                let moved = self.remove_at_path(string_field("from")?)?;
+                self.touched_values += count_nested_values(&moved);
+                self.add_at_path(path, moved)?;
             }
             "copy" => {
-                let copy = self.copy(text("from")?)?;
-                self.add(path, copy)?;
+                let copy = self.copy_from_path(string_field("from")?)?;
+                self.add_at_path(path, copy)?;
             }
             "test" => {
-                let found = if path.is_empty() { &*self.root } else { self.get(path)? };
-                if found != value {
-                    return Err(Failure(PatchError::TestFailed, "the value differs".into()));
+                let actual = if path.is_empty() { &*self.root } else { self.value_at_path(path)? };
+                if actual != value {
+                    return Err(OperationFailure(
+                        PatchError::TestFailed,
+                        "the value differs".into(),
+                    ));
                 }
             }
-            _ => return Err(unfit("op must be add, remove, replace, move, copy or test")),
+            _ => {
+                return Err(unprocessable_failure(
+                    "op must be add, remove, replace, move, copy or test",
+                ));
+            }
         }
-        if self.touched > MAX_TOUCHED {
-            return Err(Failure(PatchError::TooLarge, "the operations move too much".into()));
+        if self.touched_values > MAX_TOUCHED_VALUES {
+            return Err(OperationFailure(
+                PatchError::TooLarge,
+                "the operations move too much".into(),
+            ));
         }
         Ok(())
     }
 
-    fn get(&mut self, path: &str) -> Result<&Value, Failure> {
-        Ok(match parent(self.root, path)? {
-            (Parent::Object(map), key) => map.get(&key).unwrap_or(&Value::Null),
-            (Parent::List(items), key) => &items[index(&key, items.len())?],
+    fn value_at_path(&mut self, path: &str) -> Result<&Value, OperationFailure> {
+        Ok(match find_parent(self.root, path)? {
+            (ParentContainer::Object(map), key) => map.get(&key).unwrap_or(&Value::Null),
+            (ParentContainer::List(items), key) => &items[parse_list_index(&key, items.len())?],
         })
     }
 
-    fn add(&mut self, path: &str, value: Value) -> Result<(), Failure> {
+    fn add_at_path(&mut self, path: &str, value: Value) -> Result<(), OperationFailure> {
         check_depth(path, &value)?;
-        match parent(self.root, path)? {
-            (Parent::Object(map), key) => _ = map.insert(key, value),
-            (Parent::List(items), key) => {
-                let at = if key == "-" { items.len() } else { index(&key, items.len() + 1)? };
-                self.touched += items.len() - at;
-                items.insert(at, value);
+        match find_parent(self.root, path)? {
+            (ParentContainer::Object(map), key) => _ = map.insert(key, value),
+            (ParentContainer::List(items), key) => {
+                let index =
+                    if key == "-" { items.len() } else { parse_list_index(&key, items.len() + 1)? };
+                self.touched_values += items.len() - index;
+                items.insert(index, value);
             }
         }
         Ok(())
     }
 
-    fn remove(&mut self, path: &str) -> Result<Value, Failure> {
-        match parent(self.root, path)? {
-            (Parent::Object(map), key) => map.remove(&key).ok_or_else(|| missing(&key)),
-            (Parent::List(items), key) => {
-                let at = index(&key, items.len())?;
-                self.touched += items.len() - at;
-                Ok(items.remove(at))
+    fn remove_at_path(&mut self, path: &str) -> Result<Value, OperationFailure> {
+        match find_parent(self.root, path)? {
+            (ParentContainer::Object(map), key) => {
+                map.remove(&key).ok_or_else(|| missing_field_failure(&key))
+            }
+            (ParentContainer::List(items), key) => {
+                let index = parse_list_index(&key, items.len())?;
+                self.touched_values += items.len() - index;
+                Ok(items.remove(index))
             }
         }
     }
 
-    fn replace(&mut self, path: &str, value: Value) -> Result<(), Failure> {
+    fn replace_at_path(&mut self, path: &str, value: Value) -> Result<(), OperationFailure> {
         check_depth(path, &value)?;
         if path.is_empty() && (value.is_object() || value.is_array()) {
             *self.root = value;
             return Ok(());
         }
-        match parent(self.root, path)? {
-            (Parent::Object(map), key) => _ = map.insert(key, value),
-            (Parent::List(items), key) => {
-                let at = index(&key, items.len())?;
-                items[at] = value;
+        match find_parent(self.root, path)? {
+            (ParentContainer::Object(map), key) => _ = map.insert(key, value),
+            (ParentContainer::List(items), key) => {
+                let index = parse_list_index(&key, items.len())?;
+                items[index] = value;
             }
         }
         Ok(())
     }
 
-    fn copy(&mut self, from: &str) -> Result<Value, Failure> {
-        let room = || MAX_GROWN.saturating_sub(size(self.root)).min(MAX_COPIED);
-        let room = self.copyable.unwrap_or_else(room);
-        let value = self.get(from)?.clone();
-        self.copyable = Some(room.checked_sub(size(&value)).ok_or_else(|| {
-            Failure(PatchError::TooLarge, format!("the copies exceed {MAX_COPIED} bytes"))
+    fn copy_from_path(&mut self, from: &str) -> Result<Value, OperationFailure> {
+        let room = || MAX_GROWN_BYTES.saturating_sub(size(self.root)).min(MAX_COPIED_BYTES);
+        let room = self.copy_bytes_left.unwrap_or_else(room);
+        let value = self.value_at_path(from)?.clone();
+        self.copy_bytes_left = Some(room.checked_sub(size(&value)).ok_or_else(|| {
+            OperationFailure(
+                PatchError::TooLarge,
+                format!("the copies exceed {MAX_COPIED_BYTES} bytes"),
+            )
         })?);
         Ok(value)
     }
 }
 
 /// A value that holds others.
-enum Parent<'a> {
+enum ParentContainer<'a> {
     Object(&'a mut crate::Object),
     List(&'a mut Vec<Value>),
 }
 
 /// The object or list in which a path ends, and the path's last key.
-fn parent<'a>(mut value: &'a mut Value, path: &str) -> Result<(Parent<'a>, String), Failure> {
+fn find_parent<'a>(
+    mut value: &'a mut Value,
+    path: &str,
+) -> Result<(ParentContainer<'a>, String), OperationFailure> {
     let mut keys = path.split('/').skip(1).map(|key| key.replace("~1", "/").replace("~0", "~"));
-    let mut key = keys.next().ok_or_else(|| unfit("a path must begin with /"))?;
+    let mut key = keys.next().ok_or_else(|| unprocessable_failure("a path must begin with /"))?;
     loop {
         let parent = match value {
-            Value::Object(map) => Parent::Object(map),
-            Value::Array(items) => Parent::List(items),
-            _ => return Err(unfit(format!("there is no object or list to hold {key:?}"))),
+            Value::Object(map) => ParentContainer::Object(map),
+            Value::Array(items) => ParentContainer::List(items),
+            _ => {
+                return Err(unprocessable_failure(format!(
+                    "there is no object or list to hold {key:?}"
+                )));
+            }
         };
         let Some(next) = keys.next() else { return Ok((parent, key)) };
         value = match parent {
-            Parent::Object(map) => map.get_mut(&key).ok_or_else(|| missing(&key))?,
-            Parent::List(items) => {
-                let at = index(&key, items.len())?;
-                &mut items[at]
+            ParentContainer::Object(map) => {
+                map.get_mut(&key).ok_or_else(|| missing_field_failure(&key))?
+            }
+            ParentContainer::List(items) => {
+                let index = parse_list_index(&key, items.len())?;
+                &mut items[index]
             }
         };
         key = next;
@@ -197,36 +225,39 @@ fn parent<'a>(mut value: &'a mut Value, path: &str) -> Result<(Parent<'a>, Strin
 }
 
 /// Reads an index below `length`.
-fn index(key: &str, length: usize) -> Result<usize, Failure> {
-    let index: isize = key.parse().map_err(|_| unfit(format!("{key:?} is no index of a list")))?;
-    let at = usize::try_from(index).ok().or(length.checked_add_signed(index));
-    at.filter(|at| *at < length).ok_or_else(|| unfit(format!("the list has no index {index}")))
+fn parse_list_index(key: &str, length: usize) -> Result<usize, OperationFailure> {
+    let index: isize =
+        key.parse().map_err(|_| unprocessable_failure(format!("{key:?} is no index of a list")))?;
+    let position = usize::try_from(index).ok().or(length.checked_add_signed(index));
+    position
+        .filter(|position| *position < length)
+        .ok_or_else(|| unprocessable_failure(format!("the list has no index {index}")))
 }
 
-fn missing(key: &str) -> Failure {
-    unfit(format!("the field {key:?} does not exist"))
+fn missing_field_failure(key: &str) -> OperationFailure {
+    unprocessable_failure(format!("the field {key:?} does not exist"))
 }
 
-fn check_depth(path: &str, value: &Value) -> Result<(), Failure> {
-    if path.matches('/').count() + depth(value) > MAX_DEPTH {
+fn check_depth(path: &str, value: &Value) -> Result<(), OperationFailure> {
+    if path.matches('/').count() + nesting_depth(value) > MAX_DEPTH {
         let why = format!("it nests deeper than {MAX_DEPTH} levels");
-        return Err(Failure(PatchError::TooLarge, why));
+        return Err(OperationFailure(PatchError::TooLarge, why));
     }
     Ok(())
 }
 
-fn depth(value: &Value) -> usize {
+fn nesting_depth(value: &Value) -> usize {
     match value {
-        Value::Array(items) => 1 + items.iter().map(depth).max().unwrap_or(0),
-        Value::Object(map) => 1 + map.values().map(depth).max().unwrap_or(0),
+        Value::Array(items) => 1 + items.iter().map(nesting_depth).max().unwrap_or(0),
+        Value::Object(map) => 1 + map.values().map(nesting_depth).max().unwrap_or(0),
         _ => 0,
     }
 }
 
-fn count(value: &Value) -> usize {
+fn count_nested_values(value: &Value) -> usize {
     match value {
-        Value::Array(items) => 1 + items.iter().map(count).sum::<usize>(),
-        Value::Object(map) => 1 + map.values().map(count).sum::<usize>(),
+        Value::Array(items) => 1 + items.iter().map(count_nested_values).sum::<usize>(),
+        Value::Object(map) => 1 + map.values().map(count_nested_values).sum::<usize>(),
         _ => 1,
     }
 }
@@ -257,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn refusals() {
+    fn invalid_and_oversized_patches_are_rejected() {
         let many: Vec<Value> = vec![json!({"op": "remove", "path": "/a"}); MAX_OPERATIONS + 1];
         let doubling: Vec<Value> = (0..100)
             .map(|n| json!({"op": "copy", "from": "/a", "path": format!("/a/k{n}")}))
@@ -272,7 +303,7 @@ mod tests {
             .collect();
         let shifting = vec![json!({"op": "add", "path": "/long/0", "value": 1}); 1000];
         let moving: Vec<Value> = (0..1000)
-            .map(|turn| match turn % 2 {
+            .map(|step| match step % 2 {
                 0 => json!({"op": "move", "from": "/long", "path": "/short"}),
                 _ => json!({"op": "move", "from": "/short", "path": "/long"}),
             })
@@ -295,7 +326,7 @@ mod tests {
                 Err(err) => assert!(format!("{err:?}").starts_with(variant), "{err:?}"),
                 Ok(()) => assert_eq!(variant, ""),
             }
-            assert!(depth(&object) <= MAX_DEPTH);
+            assert!(nesting_depth(&object) <= MAX_DEPTH);
         }
     }
 
@@ -340,6 +371,6 @@ mod tests {
         let mut object = json!(["x".repeat(1 << 20)]);
         let patch = json!([{"op": "copy", "from": "/0", "path": "/-"}]);
         assert!((0..10).any(|_| apply_json(&mut object, &patch).is_err()));
-        assert!(size(&object) <= MAX_GROWN);
+        assert!(size(&object) <= MAX_GROWN_BYTES);
     }
 }

@@ -27,22 +27,23 @@ fn without_nulls(value: &Value) -> Value {
             Value::Object(fields.collect())
         }
         Value::Array(items) => items.iter().map(without_nulls).collect(),
-        plain => plain.clone(),
+        scalar => scalar.clone(),
     }
 }
 
 /// The merge patch that turns `from` into `to`; an empty object when they are
 /// equal.
 pub fn create_merge(from: &Value, to: &Value) -> Value {
-    let (Value::Object(from), Value::Object(to)) = (from, to) else { return to.clone() };
+    let Value::Object(from) = from else { return to.clone() };
+    let Value::Object(to) = to else { return to.clone() };
     let mut patch = Map::new();
     for key in from.keys().filter(|key| !to.contains_key(*key)) {
         patch.insert(key.clone(), Value::Null);
     }
     for (key, wanted) in to {
         match from.get(key) {
-            Some(have) if have == wanted => {}
-            Some(have) => _ = patch.insert(key.clone(), create_merge(have, wanted)),
+            Some(old) if old == wanted => {}
+            Some(old) => _ = patch.insert(key.clone(), create_merge(old, wanted)),
             None => _ = patch.insert(key.clone(), wanted.clone()),
         }
     }
@@ -88,7 +89,7 @@ mod tests {
     }
 
     /// Objects without `null`, which a merge patch cannot express.
-    pub(in crate::patch) fn object() -> impl Strategy<Value = Value> {
+    pub(in crate::patch) fn any_object() -> impl Strategy<Value = Value> {
         let leaf = prop_oneof![
             any::<bool>().prop_map(Value::from),
             (0..3).prop_map(Value::from),
@@ -106,7 +107,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn created_patch_turns_one_object_into_the_other(from in object(), to in object()) {
+        fn created_patch_turns_one_object_into_the_other(from in any_object(), to in any_object()) {
             let mut patched = from.clone();
             apply_merge(&mut patched, &create_merge(&from, &to));
             prop_assert_eq!(patched, to);

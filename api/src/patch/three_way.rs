@@ -11,7 +11,7 @@ use std::collections::{HashMap, HashSet};
 use serde_json::{Map, Value, json};
 
 use super::directive;
-use super::order::identity;
+use super::order::item_identity;
 use crate::shape::{Field, Merge, Shape, Struct};
 
 /// Computes the patch; an empty object if nothing changes. With a type it is a
@@ -55,7 +55,7 @@ fn diff_map(original: &Object, modified: &Object, current: &Object, shape: Shape
         }
     }
     for (key, wanted) in modified {
-        let (field, shape) = child(shape, key);
+        let (field, shape) = field_and_shape(shape, key);
         diff_field(
             &mut patch,
             key,
@@ -84,21 +84,26 @@ fn diff_field(
             if !field.is_some_and(|field| field.replace) =>
         {
             let original = original.and_then(Value::as_object).unwrap_or(&empty);
-            let mut inner = diff_map(original, modified, current, shape);
-            if !inner.is_empty() {
+            let mut field_patch = diff_map(original, modified, current, shape);
+            if !field_patch.is_empty() {
                 if field.is_some_and(|field| field.retain_keys) {
-                    inner.insert(directive::RETAIN_KEYS.to_owned(), keys_of(modified));
+                    field_patch.insert(directive::RETAIN_KEYS.to_owned(), keys_to_retain(modified));
                 }
-                patch.insert(key.to_owned(), Value::Object(inner));
+                patch.insert(key.to_owned(), Value::Object(field_patch));
             }
         }
         (Some(Value::Array(modified)), Some(Value::Array(current))) => {
             let original = original.and_then(Value::as_array).map_or(&[][..], Vec::as_slice);
             match field.map_or(Merge::Replace, |field| field.merge) {
-                Merge::Values => diff_values(patch, key, original, modified, current),
+                Merge::Values => diff_scalar_list(patch, key, original, modified, current),
                 Merge::ByKey(merge_key) => {
-                    let list = KeyedList { name: key, merge_key, item: item_of(shape), field };
-                    list.diff(patch, original, modified, current);
+                    let list = MergeKeyList {
+                        name: key,
+                        merge_key,
+                        item_shape: list_item_shape(shape),
+                        field,
+                    };
+                    list.diff_list(patch, original, modified, current);
                 }
                 Merge::Replace if modified != current => {
                     patch.insert(key.to_owned(), Value::Array(modified.clone()));
@@ -114,7 +119,7 @@ fn diff_field(
 }
 
 /// A list of plain values that is merged.
-fn diff_values(
+fn diff_scalar_list(
     patch: &mut Object,
     key: &str,
     original: &[Value],
@@ -122,65 +127,77 @@ fn diff_values(
     current: &[Value],
 ) {
     let added: Vec<&Value> = modified.iter().filter(|value| !current.contains(value)).collect();
-    let gone: Vec<&Value> = original
+    let removed: Vec<&Value> = original
         .iter()
         .filter(|value| !modified.contains(value) && current.contains(value))
         .collect();
-    if added.is_empty() && gone.is_empty() {
+    if added.is_empty() && removed.is_empty() {
         return;
     }
     patch.insert(format!("{}{key}", directive::SET_ELEMENT_ORDER), json!(modified));
     if !added.is_empty() {
         patch.insert(key.to_owned(), json!(added));
     }
-    if !gone.is_empty() {
-        patch.insert(format!("{}{key}", directive::DELETE_FROM_LIST), json!(gone));
+    if !removed.is_empty() {
+        patch.insert(format!("{}{key}", directive::DELETE_FROM_LIST), json!(removed));
     }
 }
 
 /// A list of objects that is merged by key.
-struct KeyedList<'a> {
+struct MergeKeyList<'a> {
     name: &'a str,
     merge_key: &'static str,
-    item: Shape,
+    item_shape: Shape,
     field: Option<&'static Field>,
 }
 
-impl KeyedList<'_> {
-    fn diff(&self, patch: &mut Object, original: &[Value], modified: &[Value], current: &[Value]) {
-        let before = self.by_key(original);
-        let now = self.by_key(current);
-        let wanted = self.by_key(modified);
-        if wanted.len() < modified.len() || now.len() < current.len() {
-            return self.diff_ambiguous(patch, original, modified, current);
+impl MergeKeyList<'_> {
+    fn diff_list(
+        &self,
+        patch: &mut Object,
+        original: &[Value],
+        modified: &[Value],
+        current: &[Value],
+    ) {
+        let original_by_key = self.index_by_merge_key(original);
+        let current_by_key = self.index_by_merge_key(current);
+        let modified_by_key = self.index_by_merge_key(modified);
+        if modified_by_key.len() < modified.len() || current_by_key.len() < current.len() {
+            return self.diff_list_with_duplicate_keys(patch, original, modified, current);
         }
         let mut items = Vec::new();
         for item in modified {
-            let id = identity(item, Some(self.merge_key));
-            match now.get(&id) {
+            let id = item_identity(item, Some(self.merge_key));
+            match current_by_key.get(&id) {
                 Some(current) => {
-                    items.extend(self.diff_item(before.get(&id).copied(), item, current))
+                    items.extend(self.diff_item(original_by_key.get(&id).copied(), item, current))
                 }
                 None => items.push(item.clone()),
             }
         }
         for item in original {
-            let id = identity(item, Some(self.merge_key));
-            if !wanted.contains_key(&id) && now.contains_key(&id) {
+            let id = item_identity(item, Some(self.merge_key));
+            if !modified_by_key.contains_key(&id) && current_by_key.contains_key(&id) {
                 items.push(
                     json!({directive::PATCH: "delete", self.merge_key: item[self.merge_key]}),
                 );
             }
         }
-        let in_current: Vec<String> =
-            self.ids(current).into_iter().filter(|id| wanted.contains_key(id)).collect();
-        let moved = {
-            let now: HashSet<&String> = in_current.iter().collect();
-            let in_modified: Vec<String> =
-                self.ids(modified).into_iter().filter(|id| now.contains(id)).collect();
+        let in_current: Vec<String> = self
+            .merge_key_values(current)
+            .into_iter()
+            .filter(|id| modified_by_key.contains_key(id))
+            .collect();
+        let is_reordered = {
+            let shared_ids: HashSet<&String> = in_current.iter().collect();
+            let in_modified: Vec<String> = self
+                .merge_key_values(modified)
+                .into_iter()
+                .filter(|id| shared_ids.contains(id))
+                .collect();
             in_modified != in_current
         };
-        if items.is_empty() && !moved {
+        if items.is_empty() && !is_reordered {
             return;
         }
         let order: Vec<Value> =
@@ -194,24 +211,27 @@ impl KeyedList<'_> {
     /// A service may have port 53 twice, for TCP and for UDP, but is merged by
     /// port alone. A patch by key could not tell them apart, so the list is
     /// replaced when anything in it differs. Items of other clients keep their places.
-    fn diff_ambiguous(
+    fn diff_list_with_duplicate_keys(
         &self,
         patch: &mut Object,
         original: &[Value],
         modified: &[Value],
         current: &[Value],
     ) {
-        let ours: HashSet<String> =
-            self.ids(original).into_iter().chain(self.ids(modified)).collect();
-        let (current, others): (Vec<_>, Vec<_>) = current
-            .iter()
-            .enumerate()
-            .partition(|(_, item)| ours.contains(&identity(item, Some(self.merge_key))));
-        let same = modified.len() == current.len()
+        let manifest_ids: HashSet<String> = self
+            .merge_key_values(original)
+            .into_iter()
+            .chain(self.merge_key_values(modified))
+            .collect();
+        let (current, others): (Vec<_>, Vec<_>) =
+            current.iter().enumerate().partition(|(_, item)| {
+                manifest_ids.contains(&item_identity(item, Some(self.merge_key)))
+            });
+        let is_unchanged = modified.len() == current.len()
             && modified.iter().enumerate().all(|(index, item)| {
                 self.diff_item(original.get(index), item, current[index].1).is_none()
             });
-        if !same {
+        if !is_unchanged {
             let mut items = vec![json!({directive::PATCH: "replace"})];
             items.extend(modified.iter().cloned());
             for (index, item) in others {
@@ -233,36 +253,36 @@ impl KeyedList<'_> {
         };
         let empty = Object::new();
         let original = original.and_then(Value::as_object).unwrap_or(&empty);
-        let mut inner = diff_map(original, modified, current, self.item);
-        if inner.is_empty() {
+        let mut item_patch = diff_map(original, modified, current, self.item_shape);
+        if item_patch.is_empty() {
             return None;
         }
         if self.field.is_some_and(|field| field.retain_keys) {
-            inner.insert(directive::RETAIN_KEYS.to_owned(), keys_of(modified));
+            item_patch.insert(directive::RETAIN_KEYS.to_owned(), keys_to_retain(modified));
         }
         let key = modified.get(self.merge_key).cloned().unwrap_or(Value::Null);
-        inner.insert(self.merge_key.to_owned(), key);
-        Some(Value::Object(inner))
+        item_patch.insert(self.merge_key.to_owned(), key);
+        Some(Value::Object(item_patch))
     }
 
-    fn by_key<'v>(&self, items: &'v [Value]) -> HashMap<String, &'v Value> {
-        items.iter().map(|item| (identity(item, Some(self.merge_key)), item)).collect()
+    fn index_by_merge_key<'v>(&self, items: &'v [Value]) -> HashMap<String, &'v Value> {
+        items.iter().map(|item| (item_identity(item, Some(self.merge_key)), item)).collect()
     }
 
-    fn ids(&self, items: &[Value]) -> Vec<String> {
-        items.iter().map(|item| identity(item, Some(self.merge_key))).collect()
+    fn merge_key_values(&self, items: &[Value]) -> Vec<String> {
+        items.iter().map(|item| item_identity(item, Some(self.merge_key))).collect()
     }
 }
 
 /// The keys that an object keeps: those with a value in the manifest.
-fn keys_of(map: &Object) -> Value {
+fn keys_to_retain(map: &Object) -> Value {
     map.iter()
         .filter(|(_, value)| !value.is_null())
         .map(|(key, _)| Value::from(key.as_str()))
         .collect()
 }
 
-fn child(shape: Shape, key: &str) -> (Option<&'static Field>, Shape) {
+fn field_and_shape(shape: Shape, key: &str) -> (Option<&'static Field>, Shape) {
     match shape {
         Shape::Struct(shape) => {
             let field = shape.field(key);
@@ -273,7 +293,7 @@ fn child(shape: Shape, key: &str) -> (Option<&'static Field>, Shape) {
     }
 }
 
-fn item_of(shape: Shape) -> Shape {
+fn list_item_shape(shape: Shape) -> Shape {
     match shape {
         Shape::List(item) => item.shape(),
         _ => Shape::Any,
@@ -287,29 +307,33 @@ mod tests {
     use super::super::{apply_merge, apply_strategic};
     use super::*;
 
-    fn deployment() -> &'static Struct {
+    fn deployment_shape() -> &'static Struct {
         Struct::named("apps.v1.Deployment").unwrap()
     }
 
-    fn spec(containers: Value) -> Value {
+    fn deployment_with_containers(containers: Value) -> Value {
         json!({"spec": {"template": {"spec": {"containers": containers}}}})
     }
 
     #[test]
-    fn patches() {
+    fn three_way_diff_gives_the_expected_patches() {
         let cases = [
             (
                 "nothing to do when the server only added defaults",
-                spec(json!([{"name": "a", "image": "x"}])),
-                spec(json!([{"name": "a", "image": "x"}])),
-                spec(json!([{"name": "a", "image": "x", "imagePullPolicy": "Always"}])),
+                deployment_with_containers(json!([{"name": "a", "image": "x"}])),
+                deployment_with_containers(json!([{"name": "a", "image": "x"}])),
+                deployment_with_containers(
+                    json!([{"name": "a", "image": "x", "imagePullPolicy": "Always"}]),
+                ),
                 json!({}),
             ),
             (
                 "an image changes",
-                spec(json!([{"name": "a", "image": "x"}])),
-                spec(json!([{"name": "a", "image": "y"}])),
-                spec(json!([{"name": "a", "image": "x"}, {"name": "sidecar"}])),
+                deployment_with_containers(json!([{"name": "a", "image": "x"}])),
+                deployment_with_containers(json!([{"name": "a", "image": "y"}])),
+                deployment_with_containers(
+                    json!([{"name": "a", "image": "x"}, {"name": "sidecar"}]),
+                ),
                 json!({"spec": {"template": {"spec": {
                     "$setElementOrder/containers": [{"name": "a"}],
                     "containers": [{"name": "a", "image": "y"}],
@@ -317,9 +341,11 @@ mod tests {
             ),
             (
                 "a container goes, an injected one stays",
-                spec(json!([{"name": "a"}, {"name": "b"}])),
-                spec(json!([{"name": "a"}])),
-                spec(json!([{"name": "a"}, {"name": "b"}, {"name": "sidecar"}])),
+                deployment_with_containers(json!([{"name": "a"}, {"name": "b"}])),
+                deployment_with_containers(json!([{"name": "a"}])),
+                deployment_with_containers(
+                    json!([{"name": "a"}, {"name": "b"}, {"name": "sidecar"}]),
+                ),
                 json!({"spec": {"template": {"spec": {
                     "$setElementOrder/containers": [{"name": "a"}],
                     "containers": [{"$patch": "delete", "name": "b"}],
@@ -353,7 +379,7 @@ mod tests {
         ];
         for (name, original, modified, current, expected) in cases {
             assert_eq!(
-                three_way(&original, &modified, &current, Some(deployment())),
+                three_way(&original, &modified, &current, Some(deployment_shape())),
                 expected,
                 "{name}"
             );
@@ -362,11 +388,12 @@ mod tests {
 
     #[test]
     fn a_blank_field_of_a_custom_object_deletes_once() {
-        let [blank, filled] = [json!(null), json!(5)].map(|it| json!({"spec": {"replicas": it}}));
+        let [blank, filled] =
+            [json!(null), json!(5)].map(|replicas| json!({"spec": {"replicas": replicas}}));
         assert_eq!(three_way(&filled, &blank, &filled, None), blank);
         assert_eq!(three_way(&json!({"spec": {}}), &blank, &filled, None), blank);
         assert_eq!(three_way(&blank, &blank, &filled, None), json!({}));
-        assert_eq!(three_way(&blank, &blank, &filled, Some(deployment())), blank);
+        assert_eq!(three_way(&blank, &blank, &filled, Some(deployment_shape())), blank);
     }
 
     #[test]
@@ -391,7 +418,7 @@ mod tests {
     }
 
     /// Manifests over the fields where merging is subtle.
-    fn manifest() -> impl Strategy<Value = Value> {
+    fn any_manifest() -> impl Strategy<Value = Value> {
         let env = prop::collection::btree_map("[a-c]", "[x-z]", 0..3).prop_map(|env| {
             env.into_iter()
                 .map(|(name, value)| json!({"name": name, "value": value}))
@@ -428,7 +455,7 @@ mod tests {
             .prop_shuffle();
         (containers, labels, finalizers, prop::option::of(0..3), any::<bool>()).prop_map(
             |(containers, labels, finalizers, replicas, recreate)| {
-                let mut object = spec(json!(containers));
+                let mut object = deployment_with_containers(json!(containers));
                 object["metadata"] = json!({"labels": labels, "finalizers": finalizers});
                 object["spec"]["strategy"] = if recreate {
                     json!({"type": "Recreate"})
@@ -444,11 +471,11 @@ mod tests {
     }
 
     /// Whether `object` has everything that `manifest` says.
-    fn contains(object: &Value, manifest: &Value, shape: Shape) -> bool {
+    fn contains_manifest(object: &Value, manifest: &Value, shape: Shape) -> bool {
         match (object, manifest) {
             (Value::Object(object), Value::Object(manifest)) => {
                 manifest.iter().all(|(key, wanted)| {
-                    let (field, shape) = child(shape, key);
+                    let (field, shape) = field_and_shape(shape, key);
                     let Some(have) = object.get(key) else { return false };
                     match (field.map(|field| field.merge), have, wanted) {
                         (
@@ -457,12 +484,14 @@ mod tests {
                             Value::Array(wanted),
                         ) => wanted.iter().all(|item| {
                             let same = have.iter().find(|h| h[merge_key] == item[merge_key]);
-                            same.is_some_and(|have| contains(have, item, item_of(shape)))
+                            same.is_some_and(|have| {
+                                contains_manifest(have, item, list_item_shape(shape))
+                            })
                         }),
                         (Some(Merge::Values), Value::Array(have), Value::Array(wanted)) => {
                             wanted.iter().all(|w| have.contains(w))
                         }
-                        _ => contains(have, wanted, shape),
+                        _ => contains_manifest(have, wanted, shape),
                     }
                 })
             }
@@ -471,7 +500,7 @@ mod tests {
     }
 
     /// Free-form objects with nulls at every depth, as in a chart's values.
-    fn free_form() -> impl Strategy<Value = Value> {
+    fn any_untyped_value() -> impl Strategy<Value = Value> {
         let leaf = prop::option::of(0..3).prop_map(|number| json!(number));
         leaf.prop_recursive(3, 16, 3, |inner| {
             prop::collection::btree_map("[a-c]", inner, 0..3).prop_map(|fields| json!(fields))
@@ -480,20 +509,21 @@ mod tests {
 
     proptest! {
         #[test]
-        fn an_unchanged_field_is_in_no_patch(data in free_form()) {
-            let (from, to) = (json!({"data": data}), json!({"data": data, "revision": 1}));
+        fn an_unchanged_field_is_in_no_patch(data in any_untyped_value()) {
+            let from = json!({"data": data});
+            let to = json!({"data": data, "revision": 1});
             for shape in [None, Struct::named("apps.v1.ControllerRevision")] {
                 prop_assert_eq!(three_way(&from, &to, &from, shape), json!({"revision": 1}));
             }
         }
 
         #[test]
-        fn patched_object_contains_the_manifest(original in manifest(), modified in manifest(), current in manifest()) {
-            let shape = deployment();
+        fn patched_object_contains_the_manifest(original in any_manifest(), modified in any_manifest(), current in any_manifest()) {
+            let shape = deployment_shape();
             let patch = three_way(&original, &modified, &current, Some(shape));
             let mut patched = current.clone();
             apply_strategic(&mut patched, &patch, shape).unwrap();
-            prop_assert!(contains(&patched, &modified, Shape::Struct(shape)), "{} by {} is {}", current, patch, patched);
+            prop_assert!(contains_manifest(&patched, &modified, Shape::Struct(shape)), "{} by {} is {}", current, patch, patched);
             // Containers that only the last manifest has are removed.
             for container in original["spec"]["template"]["spec"]["containers"].as_array().unwrap() {
                 let named = |object: &Value| object["spec"]["template"]["spec"]["containers"].as_array().unwrap().iter().any(|c| c["name"] == container["name"]);
@@ -510,22 +540,22 @@ mod tests {
         }
 
         #[test]
-        fn two_way_patch_turns_one_object_into_the_other(from in manifest(), to in manifest()) {
-            let shape = deployment();
+        fn two_way_patch_turns_one_object_into_the_other(from in any_manifest(), to in any_manifest()) {
+            let shape = deployment_shape();
             let patch = three_way(&from, &to, &from, Some(shape));
             let mut patched = from.clone();
             apply_strategic(&mut patched, &patch, shape).unwrap();
-            prop_assert!(contains(&patched, &to, Shape::Struct(shape)));
-            prop_assert!(contains(&to, &patched, Shape::Struct(shape)), "{} by {} is {}", from, patch, patched);
+            prop_assert!(contains_manifest(&patched, &to, Shape::Struct(shape)));
+            prop_assert!(contains_manifest(&to, &patched, Shape::Struct(shape)), "{} by {} is {}", from, patch, patched);
         }
 
         #[test]
-        fn without_a_type_it_is_a_merge_patch(original in manifest(), modified in manifest(), current in manifest()) {
+        fn without_a_type_it_is_a_merge_patch(original in any_manifest(), modified in any_manifest(), current in any_manifest()) {
             let patch = three_way(&original, &modified, &current, None);
             prop_assert!(!patch.to_string().contains('$'));
             let mut patched = current.clone();
             apply_merge(&mut patched, &patch);
-            prop_assert!(contains(&patched, &modified, Shape::Any));
+            prop_assert!(contains_manifest(&patched, &modified, Shape::Any));
         }
     }
 }

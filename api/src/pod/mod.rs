@@ -29,11 +29,11 @@ pub const CONFIG_MIRROR: &str = "kubernetes.io/config.mirror";
 /// they are free parts of the cluster CIDR.
 pub const PREFERRED_POD_CIDRS: &str = "skiff.dev/preferred-pod-cidrs";
 
-static NO_SPEC: LazyLock<PodSpec> = LazyLock::new(PodSpec::default);
+static EMPTY_SPEC: LazyLock<PodSpec> = LazyLock::new(PodSpec::default);
 
 /// The pod's spec. Every pod from the API has one.
 pub fn spec(pod: &Pod) -> &PodSpec {
-    pod.spec.as_ref().unwrap_or(&NO_SPEC)
+    pod.spec.as_ref().unwrap_or(&EMPTY_SPEC)
 }
 
 /// The pod's UID, empty for one that no API server has seen.
@@ -84,9 +84,12 @@ pub fn is_sidecar(container: &Container) -> bool {
 /// Init, main and ephemeral containers of the pod.
 pub fn all_containers(pod: &Pod) -> Vec<Cow<'_, Container>> {
     let spec = spec(pod);
-    let lasting = spec.init_containers.iter().flatten().chain(&spec.containers).map(Cow::Borrowed);
+    let init_and_main =
+        spec.init_containers.iter().flatten().chain(&spec.containers).map(Cow::Borrowed);
     let ephemeral = spec.ephemeral_containers.iter().flatten();
-    lasting.chain(ephemeral.map(|one| Cow::Owned(ephemeral_as_container(one)))).collect()
+    init_and_main
+        .chain(ephemeral.map(|container| Cow::Owned(ephemeral_as_container(container))))
+        .collect()
 }
 
 /// The container of this name, of any sort.
@@ -96,33 +99,33 @@ pub fn container_named<'a>(pod: &'a Pod, name: &str) -> Option<Cow<'a, Container
 
 /// An ephemeral container as a common one, which is how it runs.
 pub fn ephemeral_as_container(ephemeral: &EphemeralContainer) -> Container {
-    let own = ephemeral.clone();
+    let ephemeral = ephemeral.clone();
     Container {
-        args: own.args,
-        command: own.command,
-        env: own.env,
-        env_from: own.env_from,
-        image: own.image,
-        image_pull_policy: own.image_pull_policy,
-        lifecycle: own.lifecycle,
-        liveness_probe: own.liveness_probe,
-        name: own.name,
-        ports: own.ports,
-        readiness_probe: own.readiness_probe,
-        resize_policy: own.resize_policy,
-        resources: own.resources,
-        restart_policy: own.restart_policy,
-        restart_policy_rules: own.restart_policy_rules,
-        security_context: own.security_context,
-        startup_probe: own.startup_probe,
-        stdin: own.stdin,
-        stdin_once: own.stdin_once,
-        termination_message_path: own.termination_message_path,
-        termination_message_policy: own.termination_message_policy,
-        tty: own.tty,
-        volume_devices: own.volume_devices,
-        volume_mounts: own.volume_mounts,
-        working_dir: own.working_dir,
+        args: ephemeral.args,
+        command: ephemeral.command,
+        env: ephemeral.env,
+        env_from: ephemeral.env_from,
+        image: ephemeral.image,
+        image_pull_policy: ephemeral.image_pull_policy,
+        lifecycle: ephemeral.lifecycle,
+        liveness_probe: ephemeral.liveness_probe,
+        name: ephemeral.name,
+        ports: ephemeral.ports,
+        readiness_probe: ephemeral.readiness_probe,
+        resize_policy: ephemeral.resize_policy,
+        resources: ephemeral.resources,
+        restart_policy: ephemeral.restart_policy,
+        restart_policy_rules: ephemeral.restart_policy_rules,
+        security_context: ephemeral.security_context,
+        startup_probe: ephemeral.startup_probe,
+        stdin: ephemeral.stdin,
+        stdin_once: ephemeral.stdin_once,
+        termination_message_path: ephemeral.termination_message_path,
+        termination_message_policy: ephemeral.termination_message_policy,
+        tty: ephemeral.tty,
+        volume_devices: ephemeral.volume_devices,
+        volume_mounts: ephemeral.volume_mounts,
+        working_dir: ephemeral.working_dir,
     }
 }
 
@@ -130,16 +133,16 @@ pub fn ephemeral_as_container(ephemeral: &EphemeralContainer) -> Container {
 /// its annotations say: the server chooses its UID, and only such UIDs have dashes.
 pub fn is_static(pod: &Pod) -> bool {
     !uid(pod).contains('-')
-        && annotation(pod, CONFIG_SOURCE) == Some("file")
+        && annotation_value(pod, CONFIG_SOURCE) == Some("file")
         && mirrored_uid(pod).is_none()
 }
 
 /// The UID of the static pod that `pod` mirrors.
 pub fn mirrored_uid(pod: &Pod) -> Option<&str> {
-    annotation(pod, CONFIG_MIRROR)
+    annotation_value(pod, CONFIG_MIRROR)
 }
 
-fn annotation<'a>(pod: &'a Pod, key: &str) -> Option<&'a str> {
+fn annotation_value<'a>(pod: &'a Pod, key: &str) -> Option<&'a str> {
     pod.metadata.annotations.as_ref()?.get(key).map(String::as_str)
 }
 
@@ -159,8 +162,8 @@ pub fn port_number(port: &IntOrString, container: &Container) -> Option<u16> {
     match port {
         IntOrString::Int(number) => u16::try_from(*number).ok(),
         IntOrString::String(name) => {
-            let ports = container.ports.iter().flatten();
-            let named = ports.clone().find(|port| port.name.as_deref() == Some(name));
+            let mut ports = container.ports.iter().flatten();
+            let named = ports.find(|port| port.name.as_deref() == Some(name));
             named
                 .and_then(|port| u16::try_from(port.container_port).ok())
                 .or_else(|| name.parse().ok())
@@ -175,89 +178,96 @@ pub fn parse_quantity(quantity: &Quantity) -> Option<Amount> {
 
 /// Resources that the pod requests, in thousandths: the sum of its containers and
 /// sidecars, or the largest init container with the sidecars before it. With
-/// `given`, the `allocatedResources` in that status replace a container's requests.
-pub fn requests(pod: &Pod, given: Option<&PodStatus>) -> BTreeMap<String, i64> {
-    let known = given.into_iter().flat_map(|status| {
+/// `status`, the `allocatedResources` in that status replace a container's requests.
+pub fn requests(pod: &Pod, status: Option<&PodStatus>) -> BTreeMap<String, i64> {
+    let container_statuses = status.into_iter().flat_map(|status| {
         status.container_statuses.iter().chain(&status.init_container_statuses).flatten()
     });
-    let known: BTreeMap<&str, _> = known
+    let allocated_by_container: BTreeMap<&str, _> = container_statuses
         .filter_map(|status| Some((status.name.as_str(), status.allocated_resources.as_ref()?)))
         .collect();
-    let none = BTreeMap::new();
-    let of = |container: &Container| -> BTreeMap<String, i64> {
-        let own = container.resources.as_ref().and_then(|own| own.requests.as_ref());
-        let list = known.get(container.name.as_str()).copied().or(own).unwrap_or(&none);
-        list.iter()
+    let empty = BTreeMap::new();
+    let requests_of = |container: &Container| -> BTreeMap<String, i64> {
+        let allocated = allocated_by_container.get(container.name.as_str()).copied();
+        let in_spec =
+            container.resources.as_ref().and_then(|resources| resources.requests.as_ref());
+        let quantities = allocated.or(in_spec).unwrap_or(&empty);
+        quantities
+            .iter()
             .filter_map(|(name, amount)| Some((name.clone(), parse_quantity(amount)?.millis())))
             .collect()
     };
     let add = |sum: &mut BTreeMap<String, i64>, more: BTreeMap<String, i64>| {
         for (name, amount) in more {
-            let known: &mut i64 = sum.entry(name).or_default();
-            *known = known.saturating_add(amount);
+            let total: &mut i64 = sum.entry(name).or_default();
+            *total = total.saturating_add(amount);
         }
     };
+
+    // Follow the order in which the containers start. `running` is the sum of the containers that
+    // keep running, and `peak` is the largest amount that the pod has needed so far.
     let spec = spec(pod);
-    let mut sidecars = BTreeMap::new();
-    let mut most = BTreeMap::new();
+    let mut running = BTreeMap::new();
+    let mut peak = BTreeMap::new();
     for init in spec.init_containers.iter().flatten() {
         if is_sidecar(init) {
-            add(&mut sidecars, of(init));
+            add(&mut running, requests_of(init));
             continue;
         }
-        let mut alone = sidecars.clone();
-        add(&mut alone, of(init));
-        raise(&mut most, alone);
+        let mut while_init_runs = running.clone();
+        add(&mut while_init_runs, requests_of(init));
+        raise(&mut peak, while_init_runs);
     }
-    spec.containers.iter().for_each(|container| add(&mut sidecars, of(container)));
-    raise(&mut most, sidecars);
-    // Pod-level requests replace those of the containers.
-    for (name, amount) in
-        spec.resources.as_ref().and_then(|whole| whole.requests.as_ref()).into_iter().flatten()
-    {
-        most.insert(name.clone(), parse_quantity(amount).map_or(0, Amount::millis));
+    for container in &spec.containers {
+        add(&mut running, requests_of(container));
+    }
+    raise(&mut peak, running);
+
+    // A pod-level request replaces the containers' total for that resource.
+    let pod_requests = spec.resources.as_ref().and_then(|resources| resources.requests.as_ref());
+    for (name, amount) in pod_requests.into_iter().flatten() {
+        peak.insert(name.clone(), parse_quantity(amount).map_or(0, Amount::millis));
     }
     for (name, amount) in spec.overhead.iter().flatten() {
         let amount = parse_quantity(amount).map_or(0, Amount::millis);
-        let known = most.entry(name.clone()).or_default();
-        *known = known.saturating_add(amount);
+        let total = peak.entry(name.clone()).or_default();
+        *total = total.saturating_add(amount);
     }
-    most
+    peak
 }
 
 /// Memory that the pod's containers may use together, in bytes; `None` unless each
 /// of them is limited.
 pub fn memory_limit(pod: &Pod) -> Option<i64> {
-    let of = |container: &Container| {
-        let limits = container.resources.as_ref().and_then(|own| own.limits.as_ref());
+    let limit_of = |container: &Container| {
+        let limits = container.resources.as_ref().and_then(|resources| resources.limits.as_ref());
         memory_bytes(limits).filter(|bytes| *bytes > 0)
     };
     let spec = spec(pod);
-    if let Some(whole) =
-        memory_bytes(spec.resources.as_ref().and_then(|whole| whole.limits.as_ref()))
-    {
-        return Some(whole);
+    let pod_limits = spec.resources.as_ref().and_then(|resources| resources.limits.as_ref());
+    if let Some(pod_limit) = memory_bytes(pod_limits) {
+        return Some(pod_limit);
     }
-    let mut beside = 0_i64;
-    let mut most = 0;
+    let mut running = 0_i64;
+    let mut peak = 0;
     for init in spec.init_containers.iter().flatten() {
-        let own = of(init)?;
-        most = most.max(beside.saturating_add(own));
+        let limit = limit_of(init)?;
+        peak = peak.max(running.saturating_add(limit));
         if is_sidecar(init) {
-            beside = beside.saturating_add(own);
+            running = running.saturating_add(limit);
         }
     }
     for container in &spec.containers {
-        beside = beside.saturating_add(of(container)?);
+        running = running.saturating_add(limit_of(container)?);
     }
-    Some(most.max(beside))
+    Some(peak.max(running))
 }
 
-/// Raises each amount in `most` to that in `other`, if it is larger.
-pub fn raise(most: &mut BTreeMap<String, i64>, other: BTreeMap<String, i64>) {
+/// Raises each amount in `peak` to that in `other`, if it is larger.
+pub fn raise(peak: &mut BTreeMap<String, i64>, other: BTreeMap<String, i64>) {
     for (name, amount) in other {
-        let known = most.entry(name).or_default();
-        *known = amount.max(*known);
+        let current = peak.entry(name).or_default();
+        *current = amount.max(*current);
     }
 }
 
@@ -271,13 +281,13 @@ mod tests {
 
     use super::*;
 
-    fn pod(value: serde_json::Value) -> Pod {
+    fn pod_from_json(value: serde_json::Value) -> Pod {
         serde_json::from_value(value).unwrap()
     }
 
     #[test]
     fn a_pod_without_status_is_pending_and_not_ready() {
-        let fresh = pod(json!({"metadata": {"name": "a"}}));
+        let fresh = pod_from_json(json!({"metadata": {"name": "a"}}));
         assert_eq!((phase(&fresh), node_name(&fresh), uid(&fresh)), ("Pending", "", ""));
         assert!(!is_terminal(&fresh) && !is_ready(&fresh) && !is_deleting(&fresh));
     }
@@ -287,7 +297,7 @@ mod tests {
         for (phase, ready, terminal) in
             [("Running", "True", false), ("Succeeded", "False", true), ("Failed", "False", true)]
         {
-            let pod = pod(json!({"status": {
+            let pod = pod_from_json(json!({"status": {
                 "phase": phase, "conditions": [{"type": "Ready", "status": ready}],
             }}));
             assert_eq!((is_terminal(&pod), is_ready(&pod)), (terminal, ready == "True"), "{phase}");
@@ -296,34 +306,34 @@ mod tests {
 
     #[test]
     fn containers_of_every_sort_are_listed_in_order() {
-        let pod = pod(json!({"spec": {
+        let pod = pod_from_json(json!({"spec": {
             "initContainers": [{"name": "init"}, {"name": "sidecar", "restartPolicy": "Always"}],
             "containers": [{"name": "main"}],
             "ephemeralContainers": [{"name": "debug", "tty": true}],
         }}));
         let all = all_containers(&pod);
-        let names: Vec<&str> = all.iter().map(|one| one.name.as_str()).collect();
+        let names: Vec<&str> = all.iter().map(|container| container.name.as_str()).collect();
         assert_eq!(names, ["init", "sidecar", "main", "debug"]);
-        assert_eq!(all.iter().filter(|one| is_sidecar(one)).count(), 1);
+        assert_eq!(all.iter().filter(|container| is_sidecar(container)).count(), 1);
         assert_eq!(container_named(&pod, "debug").unwrap().tty, Some(true));
     }
 
     #[test]
     fn requests_are_the_sum_or_the_largest_init_container() {
-        let asks = |cpu: &str| json!({"requests": {"cpu": cpu}});
-        let pod = pod(json!({"spec": {
+        let requesting = |cpu: &str| json!({"requests": {"cpu": cpu}});
+        let pod = pod_from_json(json!({"spec": {
             "overhead": {"cpu": "10m"},
             "initContainers": [
-                {"name": "s", "restartPolicy": "Always", "resources": asks("100m")},
-                {"name": "i", "resources": asks("500m")},
+                {"name": "s", "restartPolicy": "Always", "resources": requesting("100m")},
+                {"name": "i", "resources": requesting("500m")},
             ],
-            "containers": [{"name": "a", "resources": asks("200m")}, {"name": "b"}],
+            "containers": [{"name": "a", "resources": requesting("200m")}, {"name": "b"}],
         }}));
         assert_eq!(requests(&pod, None), BTreeMap::from([("cpu".into(), 610)]));
-        let given: PodStatus = serde_json::from_value(json!({"containerStatuses": [{"name": "a",
+        let status: PodStatus = serde_json::from_value(json!({"containerStatuses": [{"name": "a",
             "image": "", "imageID": "", "ready": true, "restartCount": 0,
             "allocatedResources": {"cpu": "1"}}]}))
         .unwrap();
-        assert_eq!(requests(&pod, Some(&given)), BTreeMap::from([("cpu".into(), 1110)]));
+        assert_eq!(requests(&pod, Some(&status)), BTreeMap::from([("cpu".into(), 1110)]));
     }
 }

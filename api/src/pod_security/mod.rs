@@ -16,10 +16,10 @@ use serde_json::Value;
 use crate::field::{FieldError, FieldReason};
 
 /// Prefix of the labels that set a namespace's policies.
-const PREFIX: &str = "pod-security.kubernetes.io/";
+const LABEL_PREFIX: &str = "pod-security.kubernetes.io/";
 
 /// The newest version whose checks are known.
-const NEWEST: u32 = 35;
+const NEWEST_MINOR_VERSION: u32 = 35;
 
 /// Level of the Pod Security Standards.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -72,10 +72,10 @@ pub struct Violation {
 
 impl Version {
     /// Whether the checks of version 1.`minor` apply.
-    fn since(self, minor: u32) -> bool {
+    fn is_at_least(self, minor: u32) -> bool {
         match self {
             Self::Latest => true,
-            Self::Minor(this) => this.min(NEWEST) >= minor,
+            Self::Minor(policy_minor) => policy_minor.min(NEWEST_MINOR_VERSION) >= minor,
         }
     }
 }
@@ -101,9 +101,12 @@ impl FromStr for Version {
             return Ok(Self::Latest);
         }
         let minor = text.strip_prefix("v1.").ok_or(())?;
-        let plain = minor.bytes().all(|byte| byte.is_ascii_digit())
+        let is_plain_number = minor.bytes().all(|byte| byte.is_ascii_digit())
             && (minor == "0" || !minor.starts_with('0'));
-        if plain { minor.parse().map(Self::Minor).map_err(drop) } else { Err(()) }
+        if !is_plain_number {
+            return Err(());
+        }
+        minor.parse().map(Self::Minor).map_err(drop)
     }
 }
 
@@ -128,11 +131,11 @@ impl Policies {
     pub fn of(namespace: &Value) -> (Self, Vec<FieldError>) {
         let mut errors = Vec::new();
         let labels = &namespace["metadata"]["labels"];
-        let mut read = |mode: &str, fallback: Level| {
+        let mut read_policy = |mode: &str, fallback: Level| {
             let mut policy = Policy { level: Level::Privileged, version: Version::Latest };
-            let level = format!("{PREFIX}{mode}");
-            let version = format!("{PREFIX}{mode}-version");
-            let mut refuse = |key: &str, value: &str, detail: &str| {
+            let level_label = format!("{LABEL_PREFIX}{mode}");
+            let version_label = format!("{LABEL_PREFIX}{mode}-version");
+            let mut report_invalid = |key: &str, value: &str, detail: &str| {
                 errors.push(FieldError {
                     field: format!("metadata.labels[{key}]"),
                     reason: FieldReason::Invalid,
@@ -140,28 +143,34 @@ impl Policies {
                     detail: detail.to_owned(),
                 });
             };
-            if let Some(text) = labels[&level].as_str() {
+            if let Some(text) = labels[&level_label].as_str() {
                 policy.level = text.parse().unwrap_or_else(|()| {
-                    refuse(&level, text, "must be one of privileged, baseline, restricted");
+                    report_invalid(
+                        &level_label,
+                        text,
+                        "must be one of privileged, baseline, restricted",
+                    );
                     fallback
                 });
             }
-            if let Some(text) = labels[&version].as_str() {
+            if let Some(text) = labels[&version_label].as_str() {
                 policy.version = text.parse().unwrap_or_else(|()| {
-                    refuse(&version, text, "must be \"latest\" or \"v1.x\"");
+                    report_invalid(&version_label, text, "must be \"latest\" or \"v1.x\"");
                     Version::Latest
                 });
             }
             policy
         };
         let mut policies = Self {
-            enforce: read("enforce", Level::Restricted),
-            audit: read("audit", Level::Privileged),
-            warn: read("warn", Level::Privileged),
+            enforce: read_policy("enforce", Level::Restricted),
+            audit: read_policy("audit", Level::Privileged),
+            warn: read_policy("warn", Level::Privileged),
         };
         // Without a warning, a workload whose pods are all refused would look accepted.
-        let label = |name: &str| labels[format!("{PREFIX}{name}")].as_str();
-        if let (None, Some(Ok(level))) = (label("warn"), label("enforce").map(Level::from_str)) {
+        let label = |name: &str| labels[format!("{LABEL_PREFIX}{name}")].as_str();
+        if label("warn").is_none()
+            && let Some(Ok(level)) = label("enforce").map(Level::from_str)
+        {
             policies.warn.level = level;
             if label("warn-version").is_none() {
                 policies.warn.version = policies.enforce.version;
@@ -191,17 +200,19 @@ pub fn violations(policy: Policy, pod: &Value) -> Vec<Violation> {
     if policy.level == Level::Privileged {
         return Vec::new();
     }
-    checks::of(policy).filter_map(|check| check(policy.version, pod)).collect()
+    checks::checks_for_policy(policy).filter_map(|check| check(policy.version, pod)).collect()
 }
 
 /// The violations in one line, with or without details.
 pub fn describe(violations: &[Violation], with_details: bool) -> String {
     let texts: Vec<String> = violations
         .iter()
-        .map(|violation| match violation.detail.as_str() {
-            "" => violation.reason.to_owned(),
-            _ if !with_details => violation.reason.to_owned(),
-            detail => format!("{} ({detail})", violation.reason),
+        .map(|violation| {
+            if with_details && !violation.detail.is_empty() {
+                format!("{} ({})", violation.reason, violation.detail)
+            } else {
+                violation.reason.to_owned()
+            }
         })
         .collect();
     texts.join(", ")

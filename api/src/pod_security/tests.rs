@@ -4,14 +4,14 @@ use serde_json::json;
 
 use super::*;
 
-const LATEST: Policy = Policy { level: Level::Restricted, version: Version::Latest };
+const RESTRICTED_LATEST: Policy = Policy { level: Level::Restricted, version: Version::Latest };
 
 fn policy(level: Level, minor: u32) -> Policy {
     Policy { level, version: Version::Minor(minor) }
 }
 
 /// A pod that passes `restricted`.
-fn hardened() -> Value {
+fn hardened_pod() -> Value {
     json!({ "metadata": { "name": "p" }, "spec": {
         "securityContext": { "runAsNonRoot": true, "seccompProfile": { "type": "RuntimeDefault" } },
         "containers": [{ "name": "c", "securityContext": {
@@ -21,34 +21,40 @@ fn hardened() -> Value {
     } })
 }
 
-fn told(policy: Policy, pod: &Value) -> String {
+fn describe_violations(policy: Policy, pod: &Value) -> String {
     describe(&violations(policy, pod), true)
 }
 
 #[test]
 fn a_hardened_pod_passes_and_a_plain_one_gets_all_violations() {
-    assert_eq!(told(LATEST, &hardened()), "");
+    assert_eq!(describe_violations(RESTRICTED_LATEST, &hardened_pod()), "");
     let plain = json!({ "spec": { "containers": [{ "name": "c" }] } });
     assert_eq!(
-        told(LATEST, &plain),
+        describe_violations(RESTRICTED_LATEST, &plain),
         "allowPrivilegeEscalation != false (container \"c\" must set securityContext.allowPrivilegeEscalation=false), \
          unrestricted capabilities (container \"c\" must set securityContext.capabilities.drop=[\"ALL\"]), \
          runAsNonRoot != true (pod or container \"c\" must set securityContext.runAsNonRoot=true), \
          seccompProfile (pod or container \"c\" must set securityContext.seccompProfile.type to \"RuntimeDefault\" or \"Localhost\")"
     );
-    assert_eq!(told(Policy { level: Level::Baseline, ..LATEST }, &plain), "");
-    assert_eq!(told(Policy { level: Level::Privileged, ..LATEST }, &plain), "");
     assert_eq!(
-        describe(&violations(LATEST, &plain), false),
+        describe_violations(Policy { level: Level::Baseline, ..RESTRICTED_LATEST }, &plain),
+        ""
+    );
+    assert_eq!(
+        describe_violations(Policy { level: Level::Privileged, ..RESTRICTED_LATEST }, &plain),
+        ""
+    );
+    assert_eq!(
+        describe(&violations(RESTRICTED_LATEST, &plain), false),
         "allowPrivilegeEscalation != false, unrestricted capabilities, runAsNonRoot != true, seccompProfile"
     );
 }
 
 #[test]
 fn baseline_checks_name_container_and_field() {
-    let in_pod = |context: Value| json!({ "spec": { "securityContext": context, "containers": [{ "name": "a" }] } });
-    let in_one = |context: Value| json!({ "spec": { "containers": [{ "name": "a", "securityContext": context }] } });
-    let in_two = |context: Value| {
+    let with_pod_context = |context: Value| json!({ "spec": { "securityContext": context, "containers": [{ "name": "a" }] } });
+    let with_container_context = |context: Value| json!({ "spec": { "containers": [{ "name": "a", "securityContext": context }] } });
+    let with_two_container_contexts = |context: Value| {
         json!({ "spec": {
         "initContainers": [{ "name": "i", "securityContext": context }],
         "containers": [{ "name": "a", "securityContext": context }],
@@ -60,7 +66,7 @@ fn baseline_checks_name_container_and_field() {
     });
     let cases = [
         (
-            in_pod(json!({ "appArmorProfile": { "type": "Unconfined" } })),
+            with_pod_context(json!({ "appArmorProfile": { "type": "Unconfined" } })),
             r#"forbidden AppArmor profile (pod must not set AppArmor profile type to "Unconfined")"#,
         ),
         (
@@ -68,7 +74,9 @@ fn baseline_checks_name_container_and_field() {
             r#"forbidden AppArmor profile (annotation must not set AppArmor profile type to "container.apparmor.security.beta.kubernetes.io/a="unconfined"")"#,
         ),
         (
-            in_one(json!({ "capabilities": { "add": ["NET_RAW", "KILL", "BPF"] } })),
+            with_container_context(
+                json!({ "capabilities": { "add": ["NET_RAW", "KILL", "BPF"] } }),
+            ),
             r#"non-default capabilities (container "a" must not include "BPF", "NET_RAW" in securityContext.capabilities.add)"#,
         ),
         (
@@ -95,42 +103,52 @@ fn baseline_checks_name_container_and_field() {
             r#"probe or lifecycle host (container "a" uses probe or lifecycle host "127.0.0.1")"#,
         ),
         (
-            in_two(json!({ "privileged": true })),
+            with_two_container_contexts(json!({ "privileged": true })),
             r#"privileged (containers "i", "a" must not set securityContext.privileged=true)"#,
         ),
         (
-            in_one(json!({ "procMount": "Unmasked" })),
+            with_container_context(json!({ "procMount": "Unmasked" })),
             r#"procMount (container "a" must not set securityContext.procMount to "Unmasked")"#,
         ),
         (
-            in_pod(json!({ "seLinuxOptions": { "type": "foo", "user": "u", "role": "r" } })),
+            with_pod_context(
+                json!({ "seLinuxOptions": { "type": "foo", "user": "u", "role": "r" } }),
+            ),
             r#"seLinuxOptions (pod set forbidden securityContext.seLinuxOptions: type "foo"; user may not be set; role may not be set)"#,
         ),
         (
-            in_one(json!({ "seccompProfile": { "type": "Unconfined" } })),
+            with_container_context(json!({ "seccompProfile": { "type": "Unconfined" } })),
             r#"seccompProfile (container "a" must not set securityContext.seccompProfile.type to "Unconfined")"#,
         ),
         (
-            in_pod(
+            with_pod_context(
                 json!({ "sysctls": [{ "name": "kernel.msgmax" }, { "name": "net.ipv4.tcp_rmem" }] }),
             ),
             "forbidden sysctls (kernel.msgmax)",
         ),
         (
-            in_pod(json!({ "windowsOptions": { "hostProcess": true } })),
+            with_pod_context(json!({ "windowsOptions": { "hostProcess": true } })),
             "hostProcess (pod must not set securityContext.windowsOptions.hostProcess=true)",
         ),
     ];
     for (pod, expected) in cases {
-        assert_eq!(told(Policy { level: Level::Baseline, ..LATEST }, &pod), expected, "{pod}");
-        assert_ne!(told(LATEST, &pod), "", "restricted is stricter: {pod}");
+        assert_eq!(
+            describe_violations(Policy { level: Level::Baseline, ..RESTRICTED_LATEST }, &pod),
+            expected,
+            "{pod}"
+        );
+        assert_ne!(
+            describe_violations(RESTRICTED_LATEST, &pod),
+            "",
+            "restricted is stricter: {pod}"
+        );
     }
 }
 
 #[test]
 fn restricted_checks_name_container_and_field() {
     let changed = |change: fn(&mut Value)| {
-        let mut pod = hardened();
+        let mut pod = hardened_pod();
         change(&mut pod["spec"]);
         pod
     };
@@ -174,30 +192,30 @@ fn restricted_checks_name_container_and_field() {
         ),
     ];
     for (pod, expected) in cases {
-        assert_eq!(told(LATEST, &pod), expected, "{pod}");
+        assert_eq!(describe_violations(RESTRICTED_LATEST, &pod), expected, "{pod}");
     }
 }
 
 #[test]
 fn older_versions_keep_their_checks() {
     let restricted = Level::Restricted;
-    let mut rooted = hardened();
-    rooted["spec"]["containers"][0]["securityContext"]["runAsUser"] = json!(0);
-    assert_eq!(told(policy(restricted, 22), &rooted), "");
-    assert_ne!(told(policy(restricted, 23), &rooted), "");
-    rooted["spec"]["hostUsers"] = json!(false);
-    assert_ne!(told(policy(restricted, 34), &rooted), "");
-    assert_eq!(told(policy(restricted, 35), &rooted), "");
-    assert_eq!(told(policy(restricted, 99), &rooted), "", "the future is latest");
+    let mut root_pod = hardened_pod();
+    root_pod["spec"]["containers"][0]["securityContext"]["runAsUser"] = json!(0);
+    assert_eq!(describe_violations(policy(restricted, 22), &root_pod), "");
+    assert_ne!(describe_violations(policy(restricted, 23), &root_pod), "");
+    root_pod["spec"]["hostUsers"] = json!(false);
+    assert_ne!(describe_violations(policy(restricted, 34), &root_pod), "");
+    assert_eq!(describe_violations(policy(restricted, 35), &root_pod), "");
+    assert_eq!(describe_violations(policy(restricted, 99), &root_pod), "", "the future is latest");
 
     let sysctl =
         json!({ "spec": { "securityContext": { "sysctls": [{ "name": "net.ipv4.tcp_rmem" }] } } });
-    assert_ne!(told(policy(Level::Baseline, 31), &sysctl), "");
-    assert_eq!(told(policy(Level::Baseline, 32), &sysctl), "");
+    assert_ne!(describe_violations(policy(Level::Baseline, 31), &sysctl), "");
+    assert_eq!(describe_violations(policy(Level::Baseline, 32), &sysctl), "");
 
     let windows = json!({ "spec": { "os": { "name": "windows" }, "securityContext": { "runAsNonRoot": true }, "containers": [{ "name": "c" }] } });
-    assert_ne!(told(policy(restricted, 24), &windows), "");
-    assert_eq!(told(policy(restricted, 25), &windows), "");
+    assert_ne!(describe_violations(policy(restricted, 24), &windows), "");
+    assert_eq!(describe_violations(policy(restricted, 25), &windows), "");
 }
 
 #[test]
@@ -223,7 +241,7 @@ fn labels_set_policies() {
         "pod-security.kubernetes.io/audit": "lax",
         "pod-security.kubernetes.io/warn-version": "v2",
     })));
-    assert_eq!(policies.enforce, LATEST, "nonsense must not open the door");
+    assert_eq!(policies.enforce, RESTRICTED_LATEST, "nonsense must not open the door");
     assert_eq!(policies.audit.level, Level::Privileged);
     let fields: Vec<&str> = errors.iter().map(|error| error.field.as_str()).collect();
     assert_eq!(

@@ -32,10 +32,10 @@ pub type Usage = BTreeMap<String, Quantity>;
 pub type Kind = (String, String);
 
 /// Suffix of the names that limit the claims of one storage class.
-const STORAGE_CLASS: &str = ".storageclass.storage.k8s.io/";
+const STORAGE_CLASS_SUFFIX: &str = ".storageclass.storage.k8s.io/";
 
 /// Core kinds with a name of their own besides `count/…`.
-const OLD_NAMES: [&str; 7] = [
+const LEGACY_COUNT_NAMES: [&str; 7] = [
     "pods",
     "services",
     "replicationcontrollers",
@@ -70,24 +70,24 @@ pub fn render(usage: &Usage) -> Value {
 
 /// The kind that a name of `spec.hard` belongs to; `None` for unknown names.
 pub fn kind_of(name: &str) -> Option<Kind> {
-    let core = |plural: &str| Some((String::new(), plural.to_owned()));
+    let core_kind = |plural: &str| Some((String::new(), plural.to_owned()));
     if let Some(counted) = name.strip_prefix("count/") {
         let (plural, group) = counted.split_once('.').unwrap_or((counted, ""));
         return Some((group.to_owned(), plural.to_owned()));
     }
-    if OLD_NAMES.contains(&name) {
-        return core(name);
+    if LEGACY_COUNT_NAMES.contains(&name) {
+        return core_kind(name);
     }
     match name {
-        "services.loadbalancers" | "services.nodeports" => core("services"),
-        "requests.storage" => core("persistentvolumeclaims"),
-        _ if name.contains(STORAGE_CLASS) => core("persistentvolumeclaims"),
-        "cpu" | "memory" | "ephemeral-storage" => core("pods"),
+        "services.loadbalancers" | "services.nodeports" => core_kind("services"),
+        "requests.storage" => core_kind("persistentvolumeclaims"),
+        _ if name.contains(STORAGE_CLASS_SUFFIX) => core_kind("persistentvolumeclaims"),
+        "cpu" | "memory" | "ephemeral-storage" => core_kind("pods"),
         _ if name.starts_with("requests.")
             || name.starts_with("limits.")
             || name.starts_with("hugepages-") =>
         {
-            core("pods")
+            core_kind("pods")
         }
         _ => None,
     }
@@ -105,38 +105,41 @@ pub fn kinds(hard: &Usage) -> BTreeSet<Kind> {
 
 /// The part of `hard` that belongs to one kind.
 pub fn relevant(hard: &Usage, group: &str, resource: &str) -> Usage {
-    let about =
+    let applies =
         |name: &str| kind_of(name).is_some_and(|kind| kind.0 == group && kind.1 == resource);
-    hard.iter().filter(|(name, _)| about(name)).map(|(name, hard)| (name.clone(), *hard)).collect()
+    hard.iter()
+        .filter(|(name, _)| applies(name))
+        .map(|(name, hard)| (name.clone(), *hard))
+        .collect()
 }
 
 /// The usage of one object under every name that it counts for. A pod that has
 /// ended, or whose grace period is over by `now`, counts only as an object.
 pub fn usage(group: &str, resource: &str, object: &Value, now: Timestamp) -> Usage {
-    let one = Quantity::from_units(1);
+    let single_object = Quantity::from_units(1);
     let dot = if group.is_empty() { "" } else { "." };
-    let mut usage = Usage::from([(format!("count/{resource}{dot}{group}"), one)]);
+    let mut usage = Usage::from([(format!("count/{resource}{dot}{group}"), single_object)]);
     if !group.is_empty() {
         return usage;
     }
     match resource {
-        "pods" if !pod::counts(object, now) => return usage,
-        "pods" => usage.extend(pod::usage(object)),
-        "services" => usage.extend(service(object)),
-        "persistentvolumeclaims" => usage.extend(claim(object)),
+        "pods" if !pod::counts_against_quota(object, now) => return usage,
+        "pods" => usage.extend(pod::pod_usage(object)),
+        "services" => usage.extend(service_usage(object)),
+        "persistentvolumeclaims" => usage.extend(claim_usage(object)),
         _ => {}
     }
-    if OLD_NAMES.contains(&resource) {
-        usage.insert(resource.to_owned(), one);
+    if LEGACY_COUNT_NAMES.contains(&resource) {
+        usage.insert(resource.to_owned(), single_object);
     }
     usage
 }
 
-fn service(service: &Value) -> Usage {
+fn service_usage(service: &Value) -> Usage {
     let spec = &service["spec"];
     let ports = || spec["ports"].as_array().into_iter().flatten();
-    let kind = spec["type"].as_str().unwrap_or_default();
-    let node_ports = match kind {
+    let service_type = spec["type"].as_str().unwrap_or_default();
+    let node_ports = match service_type {
         "NodePort" => ports().count(),
         "LoadBalancer" if spec["allocateLoadBalancerNodePorts"] == false => {
             ports().filter(|port| port["nodePort"].as_i64().is_some_and(|port| port != 0)).count()
@@ -144,14 +147,18 @@ fn service(service: &Value) -> Usage {
         "LoadBalancer" => ports().count(),
         _ => 0,
     };
-    let count = |number: usize| Quantity::from_units(i64::try_from(number).unwrap_or(i64::MAX));
+    let as_quantity =
+        |number: usize| Quantity::from_units(i64::try_from(number).unwrap_or(i64::MAX));
     Usage::from([
-        ("services.nodeports".to_owned(), count(node_ports)),
-        ("services.loadbalancers".to_owned(), count(usize::from(kind == "LoadBalancer"))),
+        ("services.nodeports".to_owned(), as_quantity(node_ports)),
+        (
+            "services.loadbalancers".to_owned(),
+            as_quantity(usize::from(service_type == "LoadBalancer")),
+        ),
     ])
 }
 
-fn claim(claim: &Value) -> Usage {
+fn claim_usage(claim: &Value) -> Usage {
     let requested = parse(&claim["spec"]["resources"]["requests"]).remove("storage");
     // A claim that is being resized already uses its new size.
     let allocated = parse(&claim["status"]["allocatedResources"]).remove("storage");
@@ -162,10 +169,10 @@ fn claim(claim: &Value) -> Usage {
     }
     let class = crate::volume::class_of_untyped_claim(claim).unwrap_or_default();
     if !class.is_empty() {
-        let one = Quantity::from_units(1);
-        usage.insert(format!("{class}{STORAGE_CLASS}persistentvolumeclaims"), one);
+        let single_claim = Quantity::from_units(1);
+        usage.insert(format!("{class}{STORAGE_CLASS_SUFFIX}persistentvolumeclaims"), single_claim);
         if let Some(storage) = storage {
-            usage.insert(format!("{class}{STORAGE_CLASS}requests.storage"), storage);
+            usage.insert(format!("{class}{STORAGE_CLASS_SUFFIX}requests.storage"), storage);
         }
     }
     usage
@@ -201,27 +208,35 @@ pub fn add(sum: &mut Usage, more: Usage) {
     }
 }
 
-/// Upstream's error message if `used` plus `asked` exceeds the limits.
-pub fn exceeded(quota: &str, hard: &Usage, used: &Usage, asked: &Usage) -> Option<String> {
-    let over: Vec<(&String, Quantity, Quantity, Quantity)> = asked
-        .iter()
-        .filter_map(|(name, asked)| {
-            let hard = *hard.get(name)?;
-            let used = used.get(name).copied().unwrap_or_default();
-            (used + *asked > hard).then_some((name, *asked, used, hard))
-        })
-        .collect();
-    if over.is_empty() {
+/// Upstream's error message if `used` plus `requested` exceeds the limits.
+pub fn exceeded(quota: &str, hard: &Usage, used: &Usage, requested: &Usage) -> Option<String> {
+    struct ExceededLimit<'a> {
+        name: &'a str,
+        requested: Quantity,
+        used: Quantity,
+        hard: Quantity,
+    }
+
+    let mut exceeded_limits = Vec::new();
+    for (name, &requested) in requested {
+        let Some(&hard) = hard.get(name) else { continue };
+        let used = used.get(name).copied().unwrap_or_default();
+        if used + requested > hard {
+            exceeded_limits.push(ExceededLimit { name, requested, used, hard });
+        }
+    }
+    if exceeded_limits.is_empty() {
         return None;
     }
-    let list = |pick: fn(&(&String, Quantity, Quantity, Quantity)) -> Quantity| {
-        over.iter().map(|row| format!("{}={}", row.0, pick(row))).collect::<Vec<_>>().join(",")
+    let format_amounts = |pick: fn(&ExceededLimit<'_>) -> Quantity| {
+        let pairs = exceeded_limits.iter().map(|limit| format!("{}={}", limit.name, pick(limit)));
+        pairs.collect::<Vec<_>>().join(",")
     };
     Some(format!(
         "{EXCEEDED_QUOTA}: {quota}, requested: {}, used: {}, limited: {}",
-        list(|row| row.1),
-        list(|row| row.2),
-        list(|row| row.3)
+        format_amounts(|limit| limit.requested),
+        format_amounts(|limit| limit.used),
+        format_amounts(|limit| limit.hard)
     ))
 }
 

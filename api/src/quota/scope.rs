@@ -9,37 +9,37 @@ use crate::untyped::items;
 /// objects of other kinds count only in quotas without scopes.
 pub fn matches(spec: &Value, group: &str, resource: &str, object: &Value) -> bool {
     let is_pod = group.is_empty() && resource == "pods";
-    let plain = items(&spec["scopes"]);
-    let selected = items(&spec["scopeSelector"]["matchExpressions"]);
-    plain.iter().all(|scope| is_pod && in_scope(scope, &Value::Null, object))
-        && selected
-            .iter()
-            .all(|expression| is_pod && in_scope(&expression["scopeName"], expression, object))
+    let scopes = items(&spec["scopes"]);
+    let expressions = items(&spec["scopeSelector"]["matchExpressions"]);
+    scopes.iter().all(|scope| is_pod && is_pod_in_scope(scope, &Value::Null, object))
+        && expressions.iter().all(|expression| {
+            is_pod && is_pod_in_scope(&expression["scopeName"], expression, object)
+        })
 }
 
-fn in_scope(scope: &Value, expression: &Value, pod: &Value) -> bool {
-    let terminating =
-        || pod["spec"]["activeDeadlineSeconds"].as_i64().is_some_and(|left| left >= 0);
+fn is_pod_in_scope(scope: &Value, expression: &Value, pod: &Value) -> bool {
+    let has_deadline =
+        || pod["spec"]["activeDeadlineSeconds"].as_i64().is_some_and(|seconds| seconds >= 0);
     match scope.as_str() {
-        Some("Terminating") => terminating(),
-        Some("NotTerminating") => !terminating(),
+        Some("Terminating") => has_deadline(),
+        Some("NotTerminating") => !has_deadline(),
         Some("BestEffort") => pod::is_best_effort(pod),
         Some("NotBestEffort") => !pod::is_best_effort(pod),
-        Some("CrossNamespacePodAffinity") => crosses_namespaces(&pod["spec"]["affinity"]),
-        Some("PriorityClass") => selects_class(expression, pod),
+        Some("CrossNamespacePodAffinity") => has_cross_namespace_affinity(&pod["spec"]["affinity"]),
+        Some("PriorityClass") => matches_priority_class(expression, pod),
         _ => false,
     }
 }
 
-fn selects_class(expression: &Value, pod: &Value) -> bool {
+fn matches_priority_class(expression: &Value, pod: &Value) -> bool {
     let class = pod["spec"]["priorityClassName"].as_str().filter(|class| !class.is_empty());
-    let listed = || {
+    let is_listed = || {
         let mut values = items(&expression["values"]).iter();
         class.is_some_and(|class| values.any(|value| value == class))
     };
     match expression["operator"].as_str() {
-        Some("In") => listed(),
-        Some("NotIn") => !listed(),
+        Some("In") => is_listed(),
+        Some("NotIn") => !is_listed(),
         Some("DoesNotExist") => class.is_none(),
         // A plain scope has no operator and means `Exists`.
         None | Some("Exists") => class.is_some(),
@@ -48,15 +48,15 @@ fn selects_class(expression: &Value, pod: &Value) -> bool {
 }
 
 /// Whether a pod's affinity or anti-affinity refers to other namespaces.
-fn crosses_namespaces(affinity: &Value) -> bool {
-    let crosses = |term: &Value| {
+fn has_cross_namespace_affinity(affinity: &Value) -> bool {
+    let crosses_namespaces = |term: &Value| {
         !term["namespaceSelector"].is_null()
             || term["namespaces"].as_array().is_some_and(|names| !names.is_empty())
     };
-    ["podAffinity", "podAntiAffinity"].iter().any(|side| {
-        let list = |key: &str| items(&affinity[*side][key]).iter();
-        list("requiredDuringSchedulingIgnoredDuringExecution").any(crosses)
-            || list("preferredDuringSchedulingIgnoredDuringExecution")
-                .any(|weighted| crosses(&weighted["podAffinityTerm"]))
+    ["podAffinity", "podAntiAffinity"].iter().any(|field| {
+        let terms = |key: &str| items(&affinity[*field][key]).iter();
+        terms("requiredDuringSchedulingIgnoredDuringExecution").any(crosses_namespaces)
+            || terms("preferredDuringSchedulingIgnoredDuringExecution")
+                .any(|weighted| crosses_namespaces(&weighted["podAffinityTerm"]))
     })
 }

@@ -8,7 +8,7 @@ fn now() -> Timestamp {
     "2026-01-01T00:10:00Z".parse().unwrap()
 }
 
-fn amount(text: &str) -> Quantity {
+fn parse_quantity(text: &str) -> Quantity {
     text.parse().unwrap()
 }
 
@@ -16,7 +16,7 @@ fn container(name: &str, requests: Value, limits: Value) -> Value {
     json!({ "name": name, "resources": { "requests": requests, "limits": limits } })
 }
 
-fn pod(spec: Value) -> Value {
+fn pod_with_spec(spec: Value) -> Value {
     json!({ "metadata": { "name": "p" }, "spec": spec })
 }
 
@@ -84,21 +84,21 @@ fn pod_requests_cover_init_containers_and_sidecars() {
         ),
     ];
     for (name, spec, expected) in cases {
-        let asked = amounts(&pod(spec), "requests", true);
-        assert_eq!(asked["cpu"], amount(expected), "{name}");
+        let requests = amounts(&pod_with_spec(spec), "requests", true);
+        assert_eq!(requests["cpu"], parse_quantity(expected), "{name}");
     }
-    let limited = pod(json!({
+    let limited = pod_with_spec(json!({
         "containers": [container("c", json!({}), json!({ "memory": "1Gi" }))],
         "overhead": { "cpu": "1", "memory": "1Gi" },
     }));
     let limits = amounts(&limited, "limits", true);
-    assert_eq!(limits["memory"], amount("2Gi"));
+    assert_eq!(limits["memory"], parse_quantity("2Gi"));
     assert!(!limits.contains_key("cpu"), "no limit stays none");
 }
 
 #[test]
 fn ended_pods_count_only_as_objects() {
-    let with = |status: Value, metadata: Value| {
+    let counted_as = |status: Value, metadata: Value| {
         let usage = usage(
             "",
             "pods",
@@ -107,12 +107,12 @@ fn ended_pods_count_only_as_objects() {
         );
         (usage.contains_key("count/pods"), usage.contains_key("pods"))
     };
-    let deleted = |at: &str| json!({ "deletionTimestamp": at, "deletionGracePeriodSeconds": 30 });
-    assert_eq!(with(json!({ "phase": "Running" }), json!({})), (true, true));
-    assert_eq!(with(json!({ "phase": "Succeeded" }), json!({})), (true, false));
-    assert_eq!(with(json!({ "phase": "Failed" }), json!({})), (true, false));
-    assert_eq!(with(json!({}), deleted("2026-01-01T00:09:45Z")), (true, true));
-    assert_eq!(with(json!({}), deleted("2026-01-01T00:09:00Z")), (true, false));
+    let deleted = |timestamp: &str| json!({ "deletionTimestamp": timestamp, "deletionGracePeriodSeconds": 30 });
+    assert_eq!(counted_as(json!({ "phase": "Running" }), json!({})), (true, true));
+    assert_eq!(counted_as(json!({ "phase": "Succeeded" }), json!({})), (true, false));
+    assert_eq!(counted_as(json!({ "phase": "Failed" }), json!({})), (true, false));
+    assert_eq!(counted_as(json!({}), deleted("2026-01-01T00:09:45Z")), (true, true));
+    assert_eq!(counted_as(json!({}), deleted("2026-01-01T00:09:00Z")), (true, false));
 }
 
 #[test]
@@ -129,22 +129,22 @@ fn services_and_claims_are_counted_by_type_and_class() {
     assert_eq!(service(json!({ "type": "ClusterIP", "ports": ports })), (0, 0, 1));
     assert_eq!(service(json!({ "type": "NodePort", "ports": ports })), (2, 0, 1));
     assert_eq!(service(json!({ "type": "LoadBalancer", "ports": ports })), (2, 1, 1));
-    let own =
+    let without_node_port_allocation =
         json!({ "type": "LoadBalancer", "ports": ports, "allocateLoadBalancerNodePorts": false });
-    assert_eq!(service(own), (1, 1, 1));
+    assert_eq!(service(without_node_port_allocation), (1, 1, 1));
 
     let claim = json!({ "spec": { "storageClassName": "gold", "resources": { "requests": { "storage": "1Gi" } } } });
     let usage = usage("", "persistentvolumeclaims", &claim, now());
-    assert_eq!(usage["requests.storage"], amount("1Gi"));
-    assert_eq!(usage["gold.storageclass.storage.k8s.io/requests.storage"], amount("1Gi"));
+    assert_eq!(usage["requests.storage"], parse_quantity("1Gi"));
+    assert_eq!(usage["gold.storageclass.storage.k8s.io/requests.storage"], parse_quantity("1Gi"));
     assert_eq!(usage["gold.storageclass.storage.k8s.io/persistentvolumeclaims"].units(), 1);
     assert!(!usage.contains_key("silver.storageclass.storage.k8s.io/requests.storage"));
 }
 
 #[test]
 fn scopes_select_pods() {
-    let plain = pod(json!({ "containers": [container("c", json!({}), json!({}))] }));
-    let asking = pod(json!({
+    let plain = pod_with_spec(json!({ "containers": [container("c", json!({}), json!({}))] }));
+    let demanding = pod_with_spec(json!({
         "containers": [container("c", json!({ "cpu": "1" }), json!({}))],
         "activeDeadlineSeconds": 5,
         "priorityClassName": "high",
@@ -173,9 +173,9 @@ fn scopes_select_pods() {
         ("class does not exist", class("DoesNotExist", &[]), true, false),
         ("odd operator", class("Gt", &["1"]), false, false),
     ];
-    for (name, spec, on_plain, on_asking) in cases {
-        assert_eq!(matches(&spec, "", "pods", &plain), on_plain, "{name}");
-        assert_eq!(matches(&spec, "", "pods", &asking), on_asking, "{name}");
+    for (name, spec, matches_plain, matches_demanding) in cases {
+        assert_eq!(matches(&spec, "", "pods", &plain), matches_plain, "{name}");
+        assert_eq!(matches(&spec, "", "pods", &demanding), matches_demanding, "{name}");
     }
     assert!(matches(&json!({}), "", "services", &json!({})));
     assert!(!matches(&scopes(&["NotTerminating"]), "", "services", &json!({})));
@@ -184,31 +184,36 @@ fn scopes_select_pods() {
 #[test]
 fn containers_without_a_limited_resource_are_reported() {
     let hard = parse(&json!({ "limits.memory": "1Gi", "cpu": "1", "pods": "1" }));
-    let said = |name: &str| container(name, json!({ "cpu": "1" }), json!({ "memory": "1" }));
-    let silent = |name: &str| container(name, json!({}), json!({}));
-    let all = pod(json!({ "containers": [said("a"), said("b")] }));
-    assert_eq!(unspecified(&hard, &all), None);
-    let some =
-        pod(json!({ "containers": [said("a"), silent("b")], "initContainers": [silent("i")] }));
+    let with_resources =
+        |name: &str| container(name, json!({ "cpu": "1" }), json!({ "memory": "1" }));
+    let without_resources = |name: &str| container(name, json!({}), json!({}));
+    let complete =
+        pod_with_spec(json!({ "containers": [with_resources("a"), with_resources("b")] }));
+    assert_eq!(unspecified(&hard, &complete), None);
+    let incomplete = pod_with_spec(
+        json!({ "containers": [with_resources("a"), without_resources("b")], "initContainers": [without_resources("i")] }),
+    );
     assert_eq!(
-        unspecified(&hard, &some).unwrap(),
+        unspecified(&hard, &incomplete).unwrap(),
         "must specify cpu for: b,i; limits.memory for: b,i"
     );
-    assert_eq!(unspecified(&parse(&json!({ "pods": "1" })), &some), None);
-    let whole = json!({ "containers": [silent("a")], "resources": { "limits": { "cpu": "1" } } });
-    assert_eq!(unspecified(&hard, &pod(whole)), None);
+    assert_eq!(unspecified(&parse(&json!({ "pods": "1" })), &incomplete), None);
+    let with_pod_level_limit = json!({ "containers": [without_resources("a")], "resources": { "limits": { "cpu": "1" } } });
+    assert_eq!(unspecified(&hard, &pod_with_spec(with_pod_level_limit)), None);
 }
 
 #[test]
 fn the_message_names_the_exceeded_limits() {
     let hard = parse(&json!({ "pods": "2", "requests.cpu": "1" }));
-    let one = pod(json!({ "containers": [container("c", json!({ "cpu": "600m" }), json!({}))] }));
-    let asked = usage("", "pods", &one, now());
-    assert_eq!(exceeded("q", &hard, &Usage::new(), &asked), None);
-    let used = total(&hard, &json!({}), ("", "pods"), [&one], now());
+    let new_pod = pod_with_spec(
+        json!({ "containers": [container("c", json!({ "cpu": "600m" }), json!({}))] }),
+    );
+    let requested = usage("", "pods", &new_pod, now());
+    assert_eq!(exceeded("q", &hard, &Usage::new(), &requested), None);
+    let used = total(&hard, &json!({}), ("", "pods"), [&new_pod], now());
     assert_eq!(used, parse(&json!({ "pods": "1", "requests.cpu": "600m" })));
     assert_eq!(
-        exceeded("q", &hard, &used, &asked).unwrap(),
+        exceeded("q", &hard, &used, &requested).unwrap(),
         "exceeded quota: q, requested: requests.cpu=600m, used: requests.cpu=600m, limited: requests.cpu=1"
     );
 }
@@ -224,8 +229,8 @@ fn a_class_in_the_annotation_counts() {
 #[test]
 fn a_pending_resize_counts_with_the_larger_size() {
     let sized = |cpu, memory| [container("c", json!({ "cpu": cpu }), json!({ "memory": memory }))];
-    let mut pod = pod(json!({ "containers": sized("2", "1Gi") }));
+    let mut pod = pod_with_spec(json!({ "containers": sized("2", "1Gi") }));
     pod["status"] = json!({ "containerStatuses": sized("1", "8Gi") });
     let usage = usage("", "pods", &pod, now());
-    assert_eq!([usage["cpu"], usage["limits.memory"]], ["2", "8Gi"].map(amount));
+    assert_eq!([usage["cpu"], usage["limits.memory"]], ["2", "8Gi"].map(parse_quantity));
 }

@@ -30,11 +30,11 @@ impl FieldSelector {
     /// value.
     pub fn parse(text: &str) -> Result<FieldSelector, SelectorError> {
         let mut requirements = Vec::new();
-        for term in terms(text).filter(|term| !term.is_empty()) {
-            let (field, value, equal) = split(term).ok_or_else(|| {
+        for term in split_into_terms(text).filter(|term| !term.is_empty()) {
+            let (field, value, equal) = parse_term(term).ok_or_else(|| {
                 SelectorError::new(format!("invalid selector: '{text}'; can't understand '{term}'"))
             })?;
-            let value = unescape(value)?;
+            let value = unescape_value(value)?;
             requirements.push(FieldRequirement { field: field.to_owned(), value, equal });
         }
         Ok(FieldSelector { requirements })
@@ -57,8 +57,9 @@ impl FieldSelector {
     /// The value that the selector requires of a field, if any. Lists use it to
     /// read a single object when `metadata.name` is selected.
     pub fn exact(&self, field: &str) -> Option<&str> {
-        let same = |r: &&FieldRequirement| r.equal && r.field == field;
-        self.requirements.iter().find(same).map(|r| r.value.as_str())
+        let requires_value =
+            |requirement: &&FieldRequirement| requirement.equal && requirement.field == field;
+        self.requirements.iter().find(requires_value).map(|requirement| requirement.value.as_str())
     }
 }
 
@@ -76,7 +77,7 @@ impl fmt::Display for FieldSelector {
 }
 
 /// Splits at unescaped commas.
-fn terms(text: &str) -> impl Iterator<Item = &str> {
+fn split_into_terms(text: &str) -> impl Iterator<Item = &str> {
     let mut escaped = false;
     text.split(move |c| {
         let separates = c == ',' && !escaped;
@@ -85,17 +86,17 @@ fn terms(text: &str) -> impl Iterator<Item = &str> {
     })
 }
 
-fn split(term: &str) -> Option<(&str, &str, bool)> {
-    let at = term.find('=')?;
-    let field = &term[..at];
-    let value = &term[at + 1..];
+fn parse_term(term: &str) -> Option<(&str, &str, bool)> {
+    let equals_sign = term.find('=')?;
+    let field = &term[..equals_sign];
+    let value = &term[equals_sign + 1..];
     match field.strip_suffix('!') {
         Some(field) => Some((field, value, false)),
         None => Some((field, value.strip_prefix('=').unwrap_or(value), true)),
     }
 }
 
-fn unescape(value: &str) -> Result<String, SelectorError> {
+fn unescape_value(value: &str) -> Result<String, SelectorError> {
     let invalid =
         |why: &str| SelectorError::new(format!("invalid field selector value: {value:?}: {why}"));
     let mut out = String::with_capacity(value.len());

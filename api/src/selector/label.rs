@@ -58,7 +58,7 @@ impl LabelSelector {
     /// Parses the text form: `a=b`, `a==b`, `a!=b`, `a in (b,c)`,
     /// `a notin (b,c)`, `a`, `!a`, `a>1`, `a<1`, joined by commas.
     pub fn parse(text: &str) -> Result<LabelSelector, SelectorError> {
-        parse::selector(text)
+        parse::parse_label_selector(text)
             .map_err(|err| SelectorError(format!("unable to parse requirement: {}", err.0)))
     }
 
@@ -80,11 +80,12 @@ impl LabelSelector {
         let mut selector = LabelSelector::from_labels(object.match_labels.iter().flatten());
         for expression in object.match_expressions.iter().flatten() {
             let values = expression.values.clone().unwrap_or_default();
-            let requirement = requirement(&expression.key, &expression.operator, values)?;
+            let requirement =
+                requirement_from_expression(&expression.key, &expression.operator, values)?;
             selector.requirements.push(requirement);
         }
         for requirement in &selector.requirements {
-            requirement.check()?;
+            requirement.validate_key_and_values()?;
         }
         Ok(selector)
     }
@@ -92,22 +93,23 @@ impl LabelSelector {
     /// [`LabelSelector::from_object`] for an object in JSON. Accepts the plain
     /// map of labels of older kinds, too.
     pub fn from_value(value: &Value) -> Result<LabelSelector, SelectorError> {
-        let refuse = |err: serde_json::Error| SelectorError(format!("not a label selector: {err}"));
-        let is_object = |map: &serde_json::Map<String, Value>| {
+        let to_selector_error =
+            |err: serde_json::Error| SelectorError(format!("not a label selector: {err}"));
+        let is_structured_selector = |map: &serde_json::Map<String, Value>| {
             map.keys().all(|key| matches!(key.as_str(), "matchLabels" | "matchExpressions"))
                 && map
                     .values()
                     .all(|value| value.is_object() || value.is_array() || value.is_null())
         };
         match value {
-            Value::Object(map) if !is_object(map) => {
+            Value::Object(map) if !is_structured_selector(map) => {
                 let labels: BTreeMap<String, String> =
-                    serde::Deserialize::deserialize(value).map_err(refuse)?;
+                    serde::Deserialize::deserialize(value).map_err(to_selector_error)?;
                 Ok(LabelSelector::from_labels(&labels))
             }
             _ => {
                 let object: meta::LabelSelector =
-                    serde::Deserialize::deserialize(value).map_err(refuse)?;
+                    serde::Deserialize::deserialize(value).map_err(to_selector_error)?;
                 LabelSelector::from_object(&object)
             }
         }
@@ -150,7 +152,7 @@ impl Requirement {
     }
 
     /// Validates key and values as a label.
-    pub(super) fn check(&self) -> Result<(), SelectorError> {
+    pub(super) fn validate_key_and_values(&self) -> Result<(), SelectorError> {
         let key = &self.key;
         if let Some(message) = names::qualified_name(key).into_iter().next() {
             return Err(SelectorError(format!("key: Invalid value: {key:?}: {message}")));
@@ -169,7 +171,7 @@ impl Requirement {
     }
 }
 
-fn requirement(
+fn requirement_from_expression(
     key: &str,
     operator: &str,
     values: Vec<String>,

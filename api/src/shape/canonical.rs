@@ -14,55 +14,57 @@ use crate::quantity::Quantity;
 /// Converts an object of the given type to canonical form. The error names the
 /// path of a malformed quantity.
 pub fn canonicalize(object: &mut Value, shape: &'static Struct) -> Result<(), String> {
-    walk_struct(object, shape).map_err(|(path, message)| format!("{path}: {message}"))
+    canonicalize_struct(object, shape).map_err(|(path, message)| format!("{path}: {message}"))
 }
 
-type Refusal = (String, String);
+type QuantityError = (String, String);
 
-fn walk_struct(value: &mut Value, shape: &'static Struct) -> Result<(), Refusal> {
+fn canonicalize_struct(value: &mut Value, shape: &'static Struct) -> Result<(), QuantityError> {
     let Value::Object(map) = value else { return Ok(()) };
-    let mut failed = None;
+    let mut first_error = None;
     map.retain(|name, value| {
         let Some(field) = shape.field(name) else { return true };
         if field.required && matches!(field.shape(), Shape::Quantity) && value == "" {
             // The types of `k8s-openapi` write a missing quantity this way.
             *value = "0".into();
         }
-        if let Err((path, message)) = walk(value, field.shape()) {
-            failed.get_or_insert((join(name, &path), message));
+        if let Err((path, message)) = canonicalize_value(value, field.shape()) {
+            first_error.get_or_insert((prepend_to_path(name, &path), message));
         }
         // The one list that gets a default if it is missing, and is refused if it is empty.
         let is_kept = field.name == "policies" && shape.name.ends_with(".HPAScalingRules");
-        field.required || is_kept || !is_empty(value, field)
+        field.required || is_kept || !is_same_as_missing(value, field)
     });
-    failed.map_or(Ok(()), Err)
+    first_error.map_or(Ok(()), Err)
 }
 
-fn walk(value: &mut Value, shape: Shape) -> Result<(), Refusal> {
+fn canonicalize_value(value: &mut Value, shape: Shape) -> Result<(), QuantityError> {
     match (shape, value) {
-        (Shape::Struct(shape) | Shape::Open(shape), value) => walk_struct(value, shape),
+        (Shape::Struct(shape) | Shape::Open(shape), value) => canonicalize_struct(value, shape),
         (Shape::Number, value) => {
             skiff_json::make_integers(value);
             Ok(())
         }
         (Shape::List(item), Value::Array(items)) => {
             let shape = item.shape();
-            if is_plain(shape) {
+            if has_single_spelling(shape) {
                 return Ok(());
             }
             for (index, item) in items.iter_mut().enumerate() {
-                walk(item, shape)
-                    .map_err(|(path, message)| (join(&format!("[{index}]"), &path), message))?;
+                canonicalize_value(item, shape).map_err(|(path, message)| {
+                    (prepend_to_path(&format!("[{index}]"), &path), message)
+                })?;
             }
             Ok(())
         }
         (Shape::Map(value), Value::Object(map)) => {
             let shape = value.shape();
-            if is_plain(shape) {
+            if has_single_spelling(shape) {
                 return Ok(());
             }
             for (key, value) in map {
-                walk(value, shape).map_err(|(path, message)| (join(key, &path), message))?;
+                canonicalize_value(value, shape)
+                    .map_err(|(path, message)| (prepend_to_path(key, &path), message))?;
             }
             Ok(())
         }
@@ -80,19 +82,19 @@ fn walk(value: &mut Value, shape: Shape) -> Result<(), Refusal> {
 }
 
 /// The path of something below a field, an item or a key.
-fn join(name: &str, path: &str) -> String {
+fn prepend_to_path(name: &str, path: &str) -> String {
     let dot = if path.is_empty() || path.starts_with('[') { "" } else { "." };
     format!("{name}{dot}{path}")
 }
 
 /// Whether values of this shape have a single spelling.
-pub(super) fn is_plain(shape: Shape) -> bool {
+pub(super) fn has_single_spelling(shape: Shape) -> bool {
     use Shape::{List, Map, Number, Open, Quantity, Struct};
     !matches!(shape, Struct(_) | Open(_) | List(_) | Map(_) | Quantity | Number)
 }
 
 /// Whether a field with this value is equal to a missing one.
-fn is_empty(value: &Value, field: &Field) -> bool {
+fn is_same_as_missing(value: &Value, field: &Field) -> bool {
     match (field.shape(), value) {
         (_, Value::Null) => true,
         (Shape::List(_), Value::Array(items)) => items.is_empty(),

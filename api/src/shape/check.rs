@@ -12,7 +12,7 @@ use serde_json::Value;
 use super::{Element, Shape, Struct};
 
 /// Number of reported unknown fields; a request body can have a million.
-const MAX_REPORTED: usize = 100;
+const MAX_REPORTED_FIELDS: usize = 100;
 
 /// A value of the wrong type.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -35,33 +35,36 @@ impl WrongType {
 
 /// The paths of the first hundred unknown fields, in order.
 pub fn unknown_fields(object: &Value, shape: &'static Struct) -> Vec<String> {
-    let mut visit = Visit::default();
-    visit.value(object, Shape::Struct(shape));
-    visit.unknown
+    let mut checker = ShapeChecker::default();
+    checker.check_value(object, Shape::Struct(shape));
+    checker.unknown
 }
 
 /// As [`unknown_fields`], but refuses the spellings of times that only Rust's types read.
-pub(crate) fn check_fields(object: &Value, shape: &'static Struct) -> Result<Vec<String>, String> {
-    let mut visit = Visit::default();
-    visit.value(object, Shape::Struct(shape));
-    visit.bad_time.map_or(Ok(visit.unknown), Err)
+pub(crate) fn check_fields_and_times(
+    object: &Value,
+    shape: &'static Struct,
+) -> Result<Vec<String>, String> {
+    let mut checker = ShapeChecker::default();
+    checker.check_value(object, Shape::Struct(shape));
+    checker.bad_time.map_or(Ok(checker.unknown), Err)
 }
 
 /// The first value of the wrong type.
 pub fn wrong_type(object: &Value, shape: &'static Struct) -> Option<WrongType> {
-    let mut visit = Visit::default();
-    visit.value(object, Shape::Struct(shape));
-    visit.wrong
+    let mut checker = ShapeChecker::default();
+    checker.check_value(object, Shape::Struct(shape));
+    checker.wrong
 }
 
 /// Shortens a path for messages. Everything below a field copies its path, so one very long key
 /// would make a walk quadratic.
-pub(crate) fn clip(path: &str) -> &str {
+pub(crate) fn truncate_path(path: &str) -> &str {
     &path[..path.floor_char_boundary(1024)]
 }
 
 #[derive(Default)]
-struct Visit {
+struct ShapeChecker {
     /// Path of the current value.
     path: String,
     bad_time: Option<String>,
@@ -69,19 +72,19 @@ struct Visit {
     wrong: Option<WrongType>,
 }
 
-impl Visit {
-    fn value(&mut self, value: &Value, shape: Shape) {
-        let parent = clip(&self.path).len();
+impl ShapeChecker {
+    fn check_value(&mut self, value: &Value, shape: Shape) {
+        let parent = truncate_path(&self.path).len();
         self.path.truncate(parent);
         match (shape, value) {
             // Null counts as a missing value, and `Any` allows every value.
             (_, Value::Null) | (Shape::Any, _) => {}
             (Shape::Struct(shape) | Shape::Open(shape), Value::Object(map)) => {
                 for (name, value) in map {
-                    self.enter(parent, name);
+                    self.enter_field(parent, name);
                     match shape.field(name) {
-                        Some(field) => self.value(value, field.shape()),
-                        None if self.unknown.len() < MAX_REPORTED => {
+                        Some(field) => self.check_value(value, field.shape()),
+                        None if self.unknown.len() < MAX_REPORTED_FIELDS => {
                             self.unknown.push(self.path.clone())
                         }
                         None => {}
@@ -89,40 +92,40 @@ impl Visit {
                 }
             }
             (Shape::List(item), Value::Array(items)) => {
-                for (at, value) in items.iter().enumerate() {
+                for (index, value) in items.iter().enumerate() {
                     self.path.truncate(parent);
-                    let _ = write!(self.path, "[{at}]");
-                    self.value(value, item.shape());
+                    let _ = write!(self.path, "[{index}]");
+                    self.check_value(value, item.shape());
                 }
             }
             (Shape::Map(item), Value::Object(map)) => {
                 for (key, value) in map {
-                    self.enter(parent, key);
-                    self.value(value, item.shape());
+                    self.enter_field(parent, key);
+                    self.check_value(value, item.shape());
                 }
             }
             (Shape::Time | Shape::MicroTime, Value::String(text)) => {
                 let fraction = if matches!(shape, Shape::MicroTime) { ".000000" } else { "" };
-                if self.bad_time.is_none() && !is_time(text, fraction) {
+                if self.bad_time.is_none() && !has_rfc3339_layout(text, fraction) {
                     let path = &self.path;
                     self.bad_time = Some(format!(
                         "{path}: parsing time {text:?} as \"2006-01-02T15:04:05{fraction}Z07:00\""
                     ));
                 }
             }
-            (shape, value) if fits(shape, value) => {}
+            (shape, value) if value_fits_shape(shape, value) => {}
             (shape, value) => {
                 self.wrong.get_or_insert_with(|| WrongType {
                     path: self.path.clone(),
-                    got: go_value(value),
-                    wanted: go_type(shape),
+                    got: go_name_of_json_type(value),
+                    wanted: go_type_name(shape),
                 });
             }
         }
     }
 
     /// Moves to a member of the object whose path has `parent` bytes.
-    fn enter(&mut self, parent: usize, name: &str) {
+    fn enter_field(&mut self, parent: usize, name: &str) {
         self.path.truncate(parent);
         if parent > 0 {
             self.path.push('.');
@@ -132,7 +135,7 @@ impl Visit {
 }
 
 /// Whether a plain value fits this shape.
-fn fits(shape: Shape, value: &Value) -> bool {
+fn value_fits_shape(shape: Shape, value: &Value) -> bool {
     match shape {
         Shape::String | Shape::Bytes | Shape::Time | Shape::MicroTime => value.is_string(),
         Shape::Bool => value.is_boolean(),
@@ -140,7 +143,7 @@ fn fits(shape: Shape, value: &Value) -> bool {
         Shape::Int64 => value.is_i64(),
         Shape::Number => value.is_number(),
         Shape::Quantity => value.is_string() || value.is_number(),
-        Shape::IntOrString => value.is_string() || fits(Shape::Int32, value),
+        Shape::IntOrString => value.is_string() || value_fits_shape(Shape::Int32, value),
         Shape::Open(_) => value.is_boolean() || value.is_array(),
         Shape::Any => true,
         Shape::Struct(_) | Shape::List(_) | Shape::Map(_) => false,
@@ -148,15 +151,15 @@ fn fits(shape: Shape, value: &Value) -> bool {
 }
 
 /// Whether a text has the layout of RFC 3339, with this fraction of a second if one is given.
-fn is_time(text: &str, fraction: &str) -> bool {
-    let layout = text.replace(|it: char| it.is_ascii_digit(), "0");
+fn has_rfc3339_layout(text: &str, fraction: &str) -> bool {
+    let layout = text.replace(|character: char| character.is_ascii_digit(), "0");
     let Some(rest) = layout.strip_prefix("0000-00-00T00:00:00") else { return false };
     let zone = rest.trim_start_matches(['.', ',', '0']);
     matches!(zone, "Z" | "+00:00" | "-00:00")
         && (fraction.is_empty() || rest.len() == fraction.len() + zone.len())
 }
 
-fn go_value(value: &Value) -> &'static str {
+fn go_name_of_json_type(value: &Value) -> &'static str {
     match value {
         Value::Null => "null",
         Value::Bool(_) => "bool",
@@ -167,8 +170,8 @@ fn go_value(value: &Value) -> &'static str {
     }
 }
 
-fn go_type(shape: Shape) -> String {
-    let element = |element: Element| go_type(element.shape());
+fn go_type_name(shape: Shape) -> String {
+    let element = |element: Element| go_type_name(element.shape());
     match shape {
         Shape::String => "string".into(),
         Shape::Bytes => "[]uint8".into(),
@@ -196,7 +199,7 @@ mod tests {
 
     use super::*;
 
-    fn pod() -> &'static Struct {
+    fn pod_shape() -> &'static Struct {
         Struct::named("core.v1.Pod").unwrap()
     }
 
@@ -205,7 +208,7 @@ mod tests {
         let object = json!({"kind": "Pod", "spce": {}, "metadata": {"labels": {"any": "key"}}, "spec": {
             "containers": [{"name": "c"}, {"imag": "x", "ports": [{"port": 1}]}], "nodeSelector": {"a": "b"}}});
         assert_eq!(
-            unknown_fields(&object, pod()),
+            unknown_fields(&object, pod_shape()),
             ["spce", "spec.containers[1].imag", "spec.containers[1].ports[0].port"]
         );
     }
@@ -239,11 +242,11 @@ mod tests {
         ];
         for (object, path, got, wanted) in cases {
             let expected = WrongType { path: path.into(), got, wanted: wanted.into() };
-            assert_eq!(wrong_type(&object, pod()), Some(expected));
+            assert_eq!(wrong_type(&object, pod_shape()), Some(expected));
         }
         let right = json!({"spec": {"containers": [{"resources": {"limits": {"cpu": 1}},
             "livenessProbe": {"httpGet": {"port": "web"}}, "image": null}]}});
-        assert_eq!(wrong_type(&right, pod()), None);
+        assert_eq!(wrong_type(&right, pod_shape()), None);
     }
 
     #[test]
@@ -257,7 +260,11 @@ mod tests {
             ("T00:00:00+0200", false, false),
         ] {
             let text = format!("2020-01-01{end}");
-            assert_eq!((is_time(&text, ""), is_time(&text, ".000000")), (time, micro), "{text}");
+            assert_eq!(
+                (has_rfc3339_layout(&text, ""), has_rfc3339_layout(&text, ".000000")),
+                (time, micro),
+                "{text}"
+            );
         }
     }
 }

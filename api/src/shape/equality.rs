@@ -20,36 +20,40 @@ use crate::quantity::Quantity;
 ///
 /// Needed to compare a desired object with one from the API, which omits some
 /// empty values and adds others.
-pub fn equal<T: PartialEq + Serialize>(one: &T, other: &T) -> bool {
-    if one == other {
+pub fn equal<T: PartialEq + Serialize>(left: &T, right: &T) -> bool {
+    if left == right {
         return true;
     }
-    let (Ok(first), Ok(second)) = (encode(one), encode(other)) else { return false };
-    match shape_of(type_name::<T>()) {
-        Some(shape) => equal_as([first, second], shape),
-        // A transparent wrapper is serialized under the name of the type inside.
-        None => struct_name(one).is_some_and(|name| equal_by_name([first, second], name)),
+    let (Ok(first), Ok(second)) = (encode(left), encode(right)) else { return false };
+    match shape_of_rust_type(type_name::<T>()) {
+        Some(shape) => equal_with_shape([first, second], shape),
+        // A transparent wrapper has no shape, but it is serialized under the name of the type
+        // that it wraps. So look for shapes with that name.
+        None => struct_name(left).is_some_and(|name| equal_by_type_name([first, second], name)),
     }
 }
 
-fn equal_as(mut values: [Value; 2], shape: &'static Struct) -> bool {
+fn equal_with_shape(mut values: [Value; 2], shape: &'static Struct) -> bool {
     values.iter_mut().all(|value| canonicalize(value, shape).is_ok())
         && same(&values[0], &values[1], Shape::Struct(shape))
 }
 
 /// Types of several groups and versions share a name. All that have the values' fields must agree.
-fn equal_by_name(values: [Value; 2], name: &str) -> bool {
+fn equal_by_type_name(values: [Value; 2], name: &str) -> bool {
     let named = types().filter(|shape| shape.name.rsplit('.').next() == Some(name));
     let fitting =
-        named.filter(|shape| values.iter().all(|it| unknown_fields(it, shape).is_empty()));
-    fitting.map(|shape| equal_as(values.clone(), shape)).reduce(|a, b| a && b).unwrap_or(false)
+        named.filter(|shape| values.iter().all(|value| unknown_fields(value, shape).is_empty()));
+    fitting
+        .map(|shape| equal_with_shape(values.clone(), shape))
+        .reduce(|a, b| a && b)
+        .unwrap_or(false)
 }
 
 /// The shape of a type of `k8s-openapi`, whose path ends like `core::v1::pod_spec::PodSpec`.
-fn shape_of(path: &str) -> Option<&'static Struct> {
+fn shape_of_rust_type(path: &str) -> Option<&'static Struct> {
     if let Some((outer, inner)) = path.split_once('<') {
         let is_pointer = ["Arc", "Box", "Cow", "Rc"].iter().any(|name| outer.ends_with(name));
-        return shape_of(inner.strip_suffix('>').filter(|_| is_pointer)?);
+        return shape_of_rust_type(inner.strip_suffix('>').filter(|_| is_pointer)?);
     }
     let is_version = |part: &str| matches!(part.as_bytes(), [b'v', b'1'..=b'9', ..]);
     let mut parts = path.rsplit("::");
@@ -59,15 +63,15 @@ fn shape_of(path: &str) -> Option<&'static Struct> {
 }
 
 /// Whether two values in canonical form are semantically equal.
-pub fn same(one: &Value, other: &Value, shape: Shape) -> bool {
-    one == other || *spelled_like(one, other, shape) == *other
+pub fn same(left: &Value, right: &Value, shape: Shape) -> bool {
+    left == right || *spelled_like(left, right, shape) == *right
 }
 
 /// The value `old`, with the spelling of `new` for every quantity that is equal
 /// in both.
 pub fn spelled_like<'a>(old: &'a Value, new: &Value, shape: Shape) -> Cow<'a, Value> {
     let mut old = Cow::Borrowed(old);
-    for (path, text) in respelled(&old, new, shape) {
+    for (path, text) in find_respelled_quantities(&old, new, shape) {
         if let Some(value) = old.to_mut().pointer_mut(&path) {
             *value = text.into();
         }
@@ -77,24 +81,24 @@ pub fn spelled_like<'a>(old: &'a Value, new: &Value, shape: Shape) -> Cow<'a, Va
 
 /// JSON pointers of the quantities with another spelling in `new`, and that
 /// spelling.
-fn respelled(old: &Value, new: &Value, shape: Shape) -> Vec<(String, String)> {
+fn find_respelled_quantities(old: &Value, new: &Value, shape: Shape) -> Vec<(String, String)> {
     let mut found = Vec::new();
-    walk(old, new, shape, &mut String::new(), &mut found);
+    collect_respelled_quantities(old, new, shape, &mut String::new(), &mut found);
     found
 }
 
-fn walk(
+fn collect_respelled_quantities(
     old: &Value,
     new: &Value,
     shape: Shape,
     path: &mut String,
     found: &mut Vec<(String, String)>,
 ) {
-    let mut below = |key: &str, old: &Value, new: &Value, shape: Shape| {
+    let mut visit_child = |key: &str, old: &Value, new: &Value, shape: Shape| {
         let length = path.len();
         path.push('/');
         path.push_str(&key.replace('~', "~0").replace('/', "~1"));
-        walk(old, new, shape, path, found);
+        collect_respelled_quantities(old, new, shape, path, found);
         path.truncate(length);
     };
     match (shape, old, new) {
@@ -102,20 +106,20 @@ fn walk(
         (Shape::Struct(shape), Value::Object(old), Value::Object(new)) => {
             for (name, old) in old {
                 if let (Some(field), Some(new)) = (shape.field(name), new.get(name)) {
-                    below(name, old, new, field.shape());
+                    visit_child(name, old, new, field.shape());
                 }
             }
         }
         (Shape::Map(item), Value::Object(old), Value::Object(new)) => {
             for (key, old) in old {
                 if let Some(new) = new.get(key) {
-                    below(key, old, new, item.shape());
+                    visit_child(key, old, new, item.shape());
                 }
             }
         }
         (Shape::List(item), Value::Array(old), Value::Array(new)) => {
-            for (at, (old, new)) in old.iter().zip(new).enumerate() {
-                below(&at.to_string(), old, new, item.shape());
+            for (index, (old, new)) in old.iter().zip(new).enumerate() {
+                visit_child(&index.to_string(), old, new, item.shape());
             }
         }
         (Shape::Quantity, Value::String(old), Value::String(text)) => {
@@ -150,7 +154,7 @@ mod tests {
             (type_name::<String>(), None),
         ];
         for (path, expected) in cases {
-            assert_eq!(shape_of(path).map(|shape| shape.name), expected, "{path}");
+            assert_eq!(shape_of_rust_type(path).map(|shape| shape.name), expected, "{path}");
         }
     }
 
@@ -170,18 +174,18 @@ mod tests {
         use std::cell::RefCell;
         #[derive(PartialEq, Serialize)]
         #[serde(transparent)]
-        struct Own<T>(T);
+        struct Wrapper<T>(T);
         let spec = |memory: &str| -> PodSpec {
             let container = json!({"name": "c", "resources": {"limits": {"memory": memory}}});
             serde_json::from_value(json!({"containers": [container]})).unwrap()
         };
-        assert!(equal(&Own(spec("512Mi")), &Own(spec("0.5Gi"))));
+        assert!(equal(&Wrapper(spec("512Mi")), &Wrapper(spec("0.5Gi"))));
         assert!(equal(&RefCell::new(spec("512Mi")), &RefCell::new(spec("536870912"))));
-        assert!(!equal(&Own(spec("512Mi")), &Own(spec("512M"))));
+        assert!(!equal(&Wrapper(spec("512Mi")), &Wrapper(spec("512M"))));
         // Several versions have a type of this name.
-        let source = |value: &str| -> Own<ResourceMetricSource> {
+        let source = |value: &str| -> Wrapper<ResourceMetricSource> {
             let target = json!({"type": "Value", "value": value});
-            Own(serde_json::from_value(json!({"name": "cpu", "target": target})).unwrap())
+            Wrapper(serde_json::from_value(json!({"name": "cpu", "target": target})).unwrap())
         };
         assert!(equal(&source("1"), &source("1000m")) && !equal(&source("1"), &source("2")));
     }

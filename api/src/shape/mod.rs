@@ -23,7 +23,7 @@ use std::sync::{LazyLock, OnceLock};
 
 pub use canonical::canonicalize;
 pub use check::{WrongType, unknown_fields, wrong_type};
-pub(crate) use check::{check_fields, clip};
+pub(crate) use check::{check_fields_and_times, truncate_path};
 pub use equality::{equal, same, spelled_like};
 pub use full::{Full, Zero, left_out};
 pub use repair::repair;
@@ -95,7 +95,7 @@ impl Struct {
     /// The type of that name, short (`core.v1.Pod`) or as in upstream's OpenAPI
     /// documents (`io.k8s.api.core.v1.Pod`).
     pub fn named(name: &str) -> Option<&'static Struct> {
-        let prefixes = [API, APIMACHINERY, AGGREGATOR, EXTENSIONS];
+        let prefixes = [API_PREFIX, APIMACHINERY_PREFIX, AGGREGATOR_PREFIX, EXTENSIONS_PREFIX];
         let short = prefixes.iter().find_map(|prefix| name.strip_prefix(prefix)).unwrap_or(name);
         TYPES.get(short)
     }
@@ -113,10 +113,10 @@ impl Struct {
     /// The name in upstream's OpenAPI documents.
     pub fn full_name(&self) -> String {
         let prefix = match self.name.split('.').next() {
-            Some("meta") => APIMACHINERY,
-            Some("apiregistration") => AGGREGATOR,
-            Some("apiextensions") => EXTENSIONS,
-            _ => API,
+            Some("meta") => APIMACHINERY_PREFIX,
+            Some("apiregistration") => AGGREGATOR_PREFIX,
+            Some("apiextensions") => EXTENSIONS_PREFIX,
+            _ => API_PREFIX,
         };
         format!("{prefix}{}", self.name)
     }
@@ -131,8 +131,8 @@ impl Struct {
         // A search by the whole name would call `memcmp` in every step.
         let initial = |name: &str| name.bytes().next();
         let start = self.fields.partition_point(|field| initial(field.name) < initial(name));
-        let same = |field: &&Field| initial(field.name) == initial(name);
-        self.fields[start..].iter().take_while(same).find(|field| field.name == name)
+        let has_same_initial = |field: &&Field| initial(field.name) == initial(name);
+        self.fields[start..].iter().take_while(has_same_initial).find(|field| field.name == name)
     }
 }
 
@@ -165,7 +165,7 @@ impl Field {
     /// The shape of its value.
     pub fn shape(&self) -> Shape {
         // Every write walks the object, so the name is looked up only once.
-        *self.shape.get_or_init(|| parse(self.spec))
+        *self.shape.get_or_init(|| parse_shape(self.spec))
     }
 }
 
@@ -193,27 +193,30 @@ pub enum ListType {
     Map(&'static str),
 }
 
-const API: &str = "io.k8s.api.";
-const APIMACHINERY: &str = "io.k8s.apimachinery.pkg.apis.";
-const AGGREGATOR: &str = "io.k8s.kube-aggregator.pkg.apis.";
-const EXTENSIONS: &str = "io.k8s.apiextensions-apiserver.pkg.apis.";
+const API_PREFIX: &str = "io.k8s.api.";
+const APIMACHINERY_PREFIX: &str = "io.k8s.apimachinery.pkg.apis.";
+const AGGREGATOR_PREFIX: &str = "io.k8s.kube-aggregator.pkg.apis.";
+const EXTENSIONS_PREFIX: &str = "io.k8s.apiextensions-apiserver.pkg.apis.";
 
 /// All types.
 pub fn types() -> impl Iterator<Item = &'static Struct> {
     TYPES.values()
 }
 
-static TYPES: LazyLock<HashMap<&'static str, Struct>> =
-    LazyLock::new(|| read(concat!(include_str!("types.txt"), include_str!("dropped.txt"))));
+static TYPES: LazyLock<HashMap<&'static str, Struct>> = LazyLock::new(|| {
+    parse_type_descriptions(concat!(include_str!("types.txt"), include_str!("dropped.txt")))
+});
 
 /// Parses types; the head of `types.txt` describes the format.
-fn read(text: &'static str) -> HashMap<&'static str, Struct> {
+fn parse_type_descriptions(text: &'static str) -> HashMap<&'static str, Struct> {
     let mut types: Vec<Struct> = Vec::new();
     for line in text.lines().filter(|line| !line.is_empty() && !line.starts_with('#')) {
         let mut words = line.trim_start().split(' ');
         let name = words.next().unwrap_or_default();
         match types.last_mut() {
-            Some(last) if line.starts_with(' ') => last.fields.push(field(name, words)),
+            Some(last) if line.starts_with(' ') => {
+                last.fields.push(parse_field_description(name, words))
+            }
             _ => types.push(Struct {
                 name,
                 atomic: words.next() == Some("atomic"),
@@ -224,7 +227,7 @@ fn read(text: &'static str) -> HashMap<&'static str, Struct> {
     types.into_iter().map(|shape| (shape.name, shape)).collect()
 }
 
-fn field(name: &'static str, mut words: std::str::Split<'static, char>) -> Field {
+fn parse_field_description(name: &'static str, mut words: std::str::Split<'static, char>) -> Field {
     let spec = words.next().unwrap_or_default();
     let mut field = Field {
         name: name.trim_end_matches('!'),
@@ -257,14 +260,14 @@ fn field(name: &'static str, mut words: std::str::Split<'static, char>) -> Field
     field
 }
 
-fn parse(spec: &'static str) -> Shape {
+fn parse_shape(spec: &'static str) -> Shape {
     // Each field of `TYPES` is parsed once, and lives as long as the process.
-    let of = |element| Element(Box::leak(Box::new(parse(element))));
+    let leak_element = |element| Element(Box::leak(Box::new(parse_shape(element))));
     if let Some(element) = spec.strip_prefix("[]") {
-        return Shape::List(of(element));
+        return Shape::List(leak_element(element));
     }
     if let Some(element) = spec.strip_prefix("{}") {
-        return Shape::Map(of(element));
+        return Shape::Map(leak_element(element));
     }
     if let Some(name) = spec.strip_prefix('@') {
         return TYPES.get(name).map_or(Shape::Any, Shape::Struct);
@@ -304,7 +307,9 @@ mod tests {
             let base = spec.trim_start_matches(['[', ']', '{', '}', '?']);
             match base.strip_prefix('@') {
                 Some(name) => assert!(Struct::named(name).is_some(), "{line}"),
-                None => assert!(base == "any" || !matches!(parse(spec), Shape::Any), "{line}"),
+                None => {
+                    assert!(base == "any" || !matches!(parse_shape(spec), Shape::Any), "{line}")
+                }
             }
             for word in &words[2..] {
                 let known =
@@ -333,13 +338,13 @@ mod tests {
         let shaped = catalogue::all().filter(|r| r.behaviour.shape().is_some());
         for resource in shaped {
             let schema = resource.behaviour.schema();
-            let own = std::iter::once((schema["title"].as_str().unwrap(), &schema));
+            let root = std::iter::once((schema["title"].as_str().unwrap(), &schema));
             let defs = schema["$defs"]
                 .as_object()
                 .into_iter()
                 .flatten()
                 .map(|(name, s)| (name.as_str(), s));
-            for (name, schema) in own.chain(defs) {
+            for (name, schema) in root.chain(defs) {
                 let Some(properties) = schema["properties"].as_object() else { continue };
                 if !seen.insert(name.to_owned()) {
                     continue;

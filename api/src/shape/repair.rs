@@ -20,15 +20,18 @@ const ZERO_TIME: &str = "0001-01-01T00:00:00";
 pub fn repair(value: &mut Value, shape: Shape) -> bool {
     match (shape, value) {
         (Shape::Struct(shape) | Shape::Open(shape), Value::Object(map)) => {
-            let changed = map.iter_mut().fold(false, |changed, (name, value)| {
-                // A null field counts as missing.
-                let field = shape.field(name).filter(|_| !value.is_null());
-                field.is_some_and(|field| repair(value, field.shape())) | changed
-            });
-            times(map, shape) | changed
+            let mut changed = false;
+            for (name, value) in map.iter_mut() {
+                // A null field counts as missing, so it needs no repair.
+                if let Some(field) = shape.field(name).filter(|_| !value.is_null()) {
+                    changed |= repair(value, field.shape());
+                }
+            }
+            changed |= fill_missing_required_times(map, shape);
+            changed
         }
-        (Shape::List(item), Value::Array(items)) => elements(items.iter_mut(), item.shape()),
-        (Shape::Map(item), Value::Object(map)) => elements(map.values_mut(), item.shape()),
+        (Shape::List(item), Value::Array(items)) => repair_elements(items.iter_mut(), item.shape()),
+        (Shape::Map(item), Value::Object(map)) => repair_elements(map.values_mut(), item.shape()),
         (Shape::Bytes, value) => skiff_json::bytes(value).is_some_and(|bytes| {
             let before = std::mem::replace(value, BASE64_STANDARD.encode(bytes).into());
             before != *value
@@ -37,7 +40,7 @@ pub fn repair(value: &mut Value, shape: Shape) -> bool {
     }
 }
 
-fn times(object: &mut Map<String, Value>, shape: &Struct) -> bool {
+fn fill_missing_required_times(object: &mut Map<String, Value>, shape: &Struct) -> bool {
     let is_time = |field: &&Field| matches!(field.shape(), Shape::Time | Shape::MicroTime);
     let mut changed = false;
     for field in shape.fields.iter().filter(|field| field.required).filter(is_time) {
@@ -51,24 +54,35 @@ fn times(object: &mut Map<String, Value>, shape: &Struct) -> bool {
     changed
 }
 
-fn elements<'a>(values: impl Iterator<Item = &'a mut Value>, shape: Shape) -> bool {
-    values.fold(false, |changed, value| {
-        if !value.is_null() {
-            return repair(value, shape) | remove_type(value, shape) | changed;
+fn repair_elements<'a>(values: impl Iterator<Item = &'a mut Value>, shape: Shape) -> bool {
+    let mut changed = false;
+    for value in values {
+        if value.is_null() {
+            *value = zero_value(shape);
+            repair(value, shape);
+            // For some shapes the zero value is `null` again, so nothing has changed.
+            changed |= !value.is_null();
+        } else {
+            changed |= repair(value, shape);
+            changed |= remove_api_version_and_kind(value, shape);
         }
-        *value = zero(shape);
-        repair(value, shape);
-        !value.is_null() | changed
-    })
+    }
+    changed
 }
 
-fn remove_type(item: &mut Value, shape: Shape) -> bool {
-    let (Shape::Struct(shape), Value::Object(item)) = (shape, item) else { return false };
-    shape.field("metadata").is_some()
-        && (item.remove("apiVersion").is_some() | item.remove("kind").is_some())
+fn remove_api_version_and_kind(item: &mut Value, shape: Shape) -> bool {
+    let Shape::Struct(shape) = shape else { return false };
+    let Value::Object(item) = item else { return false };
+    // Only a whole object has `metadata`. In other types, such as references, `kind` is data.
+    if shape.field("metadata").is_none() {
+        return false;
+    }
+    let had_api_version = item.remove("apiVersion").is_some();
+    let had_kind = item.remove("kind").is_some();
+    had_api_version || had_kind
 }
 
-fn zero(shape: Shape) -> Value {
+fn zero_value(shape: Shape) -> Value {
     match shape {
         Shape::String | Shape::Bytes => "".into(),
         Shape::Quantity => "0".into(),

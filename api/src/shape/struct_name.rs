@@ -4,45 +4,49 @@ use serde::ser::{self, Impossible, Serialize, Serializer};
 
 /// The name that `value` passes to `serialize_struct`, if it is a struct.
 pub(super) fn struct_name(value: &impl Serialize) -> Option<&'static str> {
-    value.serialize(Probe).err()?.0
+    value.serialize(StructNameProbe).err()?.0
 }
 
 /// A serializer that fails at its first call, so that no field is visited.
-struct Probe;
+struct StructNameProbe;
 
 #[derive(Debug, thiserror::Error)]
 #[error("only the name was asked for")]
-struct Found(Option<&'static str>);
+struct CapturedStructName(Option<&'static str>);
 
-impl ser::Error for Found {
+impl ser::Error for CapturedStructName {
     fn custom<T>(_: T) -> Self {
         Self(None)
     }
 }
 
-type Never = Impossible<(), Found>;
+type UnusedSerializer = Impossible<(), CapturedStructName>;
 
 macro_rules! no_struct {
     ($ok:ty: $($method:ident $(<$generic:ident>)? ($($argument:ty),*))*) => {$(
-        fn $method $(<$generic: ?Sized>)? (self, $(_: $argument),*) -> Result<$ok, Found> {
-            Err(Found(None))
+        fn $method $(<$generic: ?Sized>)? (self, $(_: $argument),*) -> Result<$ok, CapturedStructName> {
+            Err(CapturedStructName(None))
         }
     )*};
 }
 
-impl Serializer for Probe {
+impl Serializer for StructNameProbe {
     type Ok = ();
-    type Error = Found;
-    type SerializeSeq = Never;
-    type SerializeTuple = Never;
-    type SerializeTupleStruct = Never;
-    type SerializeTupleVariant = Never;
-    type SerializeMap = Never;
-    type SerializeStruct = Never;
-    type SerializeStructVariant = Never;
+    type Error = CapturedStructName;
+    type SerializeSeq = UnusedSerializer;
+    type SerializeTuple = UnusedSerializer;
+    type SerializeTupleStruct = UnusedSerializer;
+    type SerializeTupleVariant = UnusedSerializer;
+    type SerializeMap = UnusedSerializer;
+    type SerializeStruct = UnusedSerializer;
+    type SerializeStructVariant = UnusedSerializer;
 
-    fn serialize_struct(self, name: &'static str, _: usize) -> Result<Never, Found> {
-        Err(Found(Some(name)))
+    fn serialize_struct(
+        self,
+        name: &'static str,
+        _: usize,
+    ) -> Result<UnusedSerializer, CapturedStructName> {
+        Err(CapturedStructName(Some(name)))
     }
 
     no_struct! { ():
@@ -54,7 +58,7 @@ impl Serializer for Probe {
         serialize_newtype_struct<T>(&str, &T) serialize_newtype_variant<T>(&str, u32, &str, &T)
     }
 
-    no_struct! { Never:
+    no_struct! { UnusedSerializer:
         serialize_seq(Option<usize>) serialize_map(Option<usize>) serialize_tuple(usize)
         serialize_tuple_struct(&str, usize) serialize_tuple_variant(&str, u32, &str, usize)
         serialize_struct_variant(&str, u32, &str, usize)

@@ -17,7 +17,7 @@ use crate::conditions;
 use crate::untyped::items;
 
 pub use time::human_duration;
-pub(crate) use time::{age, since};
+pub(crate) use time::{age, format_time_since};
 
 /// Columns and rows of a kind.
 pub struct Printer {
@@ -84,8 +84,8 @@ pub static SCALE: Printer = Printer {
     row: |scale, now| {
         vec![
             name(scale),
-            number(&scale["spec"]["replicas"]).into(),
-            number(&scale["status"]["replicas"]).into(),
+            integer_or_zero(&scale["spec"]["replicas"]).into(),
+            integer_or_zero(&scale["status"]["replicas"]).into(),
             age(scale, now),
         ]
     },
@@ -122,12 +122,12 @@ pub(crate) fn text_or<'a>(value: &'a Value, otherwise: &'a str) -> &'a str {
     value.as_str().filter(|text| !text.is_empty()).unwrap_or(otherwise)
 }
 
-pub(crate) fn number(value: &Value) -> i64 {
+pub(crate) fn integer_or_zero(value: &Value) -> i64 {
     value.as_i64().unwrap_or(0)
 }
 
 /// `a=b,c=d` of a map of labels.
-pub(crate) fn labels(map: &Value) -> String {
+pub(crate) fn format_labels(map: &Value) -> String {
     let pairs = map.as_object().into_iter().flatten();
     let mut pairs: Vec<String> =
         pairs.map(|(key, value)| format!("{key}={}", value.as_str().unwrap_or_default())).collect();
@@ -136,7 +136,7 @@ pub(crate) fn labels(map: &Value) -> String {
 }
 
 /// The text form of a label selector object.
-pub(crate) fn selector(object: &Value) -> String {
+pub(crate) fn format_selector(object: &Value) -> String {
     if object.is_null() {
         return NONE.to_owned();
     }
@@ -148,7 +148,7 @@ pub(crate) fn selector(object: &Value) -> String {
 }
 
 /// At most `max` of the parts, then how many more there are.
-pub(crate) fn some_of(parts: &[String], max: usize, empty: &str) -> String {
+pub(crate) fn join_at_most(parts: &[String], max: usize, empty: &str) -> String {
     let shown = parts[..parts.len().min(max)].join(",");
     match parts.len() {
         0 => empty.to_owned(),
@@ -158,7 +158,7 @@ pub(crate) fn some_of(parts: &[String], max: usize, empty: &str) -> String {
 }
 
 /// The addresses of a load balancer; `None` while it has none.
-pub(crate) fn balancer(object: &Value) -> Option<String> {
+pub(crate) fn load_balancer_addresses(object: &Value) -> Option<String> {
     let entries = items(&object["status"]["loadBalancer"]["ingress"]).iter();
     let mut all: Vec<&str> =
         entries.map(|entry| text_or(&entry["ip"], text_or(&entry["hostname"], ""))).collect();
@@ -173,11 +173,11 @@ pub(crate) fn condition<'a>(object: &'a Value, r#type: &str) -> Option<&'a Value
 }
 
 /// Whether a condition is `True`.
-pub(crate) fn holds(object: &Value, r#type: &str) -> bool {
+pub(crate) fn is_condition_true(object: &Value, r#type: &str) -> bool {
     condition(object, r#type).is_some_and(|condition| condition["status"] == "True")
 }
 
 /// Two text fields of a reference as `first/second`, such as `kind/name`.
-pub(crate) fn pair(reference: &Value, first: &str, second: &str) -> String {
+pub(crate) fn join_fields_with_slash(reference: &Value, first: &str, second: &str) -> String {
     format!("{}/{}", text_or(&reference[first], ""), text_or(&reference[second], ""))
 }

@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use super::{Column, selector};
+use super::{Column, format_selector};
 use crate::untyped::items;
 
 pub(crate) const CONTAINERS: Column =
@@ -29,26 +29,29 @@ macro_rules! templated {
 pub(crate) use templated;
 
 /// Adds the cells for containers, images and selector of a `spec` with a template.
-pub(crate) fn with_template(cells: Vec<Value>, spec: &Value) -> Vec<Value> {
-    with_template_and(cells, spec, selector(&spec["selector"]))
+pub(crate) fn append_template_cells(cells: Vec<Value>, spec: &Value) -> Vec<Value> {
+    append_template_cells_with_selector(cells, spec, format_selector(&spec["selector"]))
 }
 
 /// As [`with_template`], with a `selector` that is text already.
-pub(crate) fn with_template_and(
+pub(crate) fn append_template_cells_with_selector(
     mut cells: Vec<Value>,
     spec: &Value,
     selector: String,
 ) -> Vec<Value> {
-    let (names, images) = containers(&spec["template"]);
+    let (names, images) = container_names_and_images(&spec["template"]);
     cells.extend([json!(names), json!(images), json!(selector)]);
     cells
 }
 
 /// Names and images of the containers of a pod template.
-pub(crate) fn containers(template: &Value) -> (String, String) {
+pub(crate) fn container_names_and_images(template: &Value) -> (String, String) {
     let all = items(&template["spec"]["containers"]);
     let join = |field: &str| {
-        all.iter().map(|c| c[field].as_str().unwrap_or("")).collect::<Vec<_>>().join(",")
+        all.iter()
+            .map(|container| container[field].as_str().unwrap_or(""))
+            .collect::<Vec<_>>()
+            .join(",")
     };
     (join("name"), join("image"))
 }

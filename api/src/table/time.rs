@@ -9,28 +9,28 @@ pub fn human_duration(seconds: i64) -> String {
     let minutes = seconds / 60;
     let hours = seconds / 3600;
     let days = hours / 24;
-    let two = |large: i64, unit: &str, small: i64, rest: &str| match small {
-        0 => format!("{large}{unit}"),
-        small => format!("{large}{unit}{small}{rest}"),
+    let two_units = |large: i64, large_unit: &str, small: i64, small_unit: &str| match small {
+        0 => format!("{large}{large_unit}"),
+        small => format!("{large}{large_unit}{small}{small_unit}"),
     };
     match seconds {
         // Clocks of two machines differ a little.
         ..-1 => "<invalid>".to_owned(),
         -1 => "0s".to_owned(),
         0..120 => format!("{seconds}s"),
-        _ if minutes < 10 => two(minutes, "m", seconds % 60, "s"),
+        _ if minutes < 10 => two_units(minutes, "m", seconds % 60, "s"),
         _ if minutes < 180 => format!("{minutes}m"),
-        _ if hours < 8 => two(hours, "h", minutes % 60, "m"),
+        _ if hours < 8 => two_units(hours, "h", minutes % 60, "m"),
         _ if hours < 48 => format!("{hours}h"),
-        _ if hours < 24 * 8 => two(days, "d", hours % 24, "h"),
+        _ if hours < 24 * 8 => two_units(days, "d", hours % 24, "h"),
         _ if days < 365 * 2 => format!("{days}d"),
-        _ if days < 365 * 8 => two(days / 365, "y", days % 365, "d"),
+        _ if days < 365 * 8 => two_units(days / 365, "y", days % 365, "d"),
         _ => format!("{}y", days / 365),
     }
 }
 
 /// Time since a timestamp of an object; `<unknown>` where there is none.
-pub(crate) fn since(time: &Value, now: Timestamp) -> String {
+pub(crate) fn format_time_since(time: &Value, now: Timestamp) -> String {
     match time.as_str().and_then(crate::meta::parse_time) {
         Some(time) => human_duration(now.duration_since(time).as_secs_f64().floor() as i64),
         None => "<unknown>".to_owned(),
@@ -39,7 +39,7 @@ pub(crate) fn since(time: &Value, now: Timestamp) -> String {
 
 /// Time since the object was created.
 pub(crate) fn age(object: &Value, now: Timestamp) -> Value {
-    since(&object["metadata"]["creationTimestamp"], now).into()
+    format_time_since(&object["metadata"]["creationTimestamp"], now).into()
 }
 
 #[cfg(test)]

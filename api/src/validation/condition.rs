@@ -3,7 +3,7 @@
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 
 use crate::field::{Errors, Path};
-use crate::validation::lists::{distinct, each};
+use crate::validation::lists::{reject_duplicate_keys, validate_each};
 use crate::validation::meta::label_key;
 
 /// Values of a condition's `status`.
@@ -13,9 +13,18 @@ pub(crate) const STATUSES: &[&str] = &["False", "True", "Unknown"];
 pub(crate) const UNSET_TIME: i64 = -62_135_596_800;
 
 /// Checks a list of conditions.
-pub(crate) fn conditions(errors: &mut Errors, conditions: &[Condition], path: &Path<'_>) {
-    distinct(errors, conditions.iter().map(|it| &it.type_), path, Some("type"));
-    each(errors, conditions, path, |errors, condition, path| {
+pub(crate) fn validate_standard_conditions(
+    errors: &mut Errors,
+    conditions: &[Condition],
+    path: &Path<'_>,
+) {
+    reject_duplicate_keys(
+        errors,
+        conditions.iter().map(|condition| &condition.type_),
+        path,
+        Some("type"),
+    );
+    validate_each(errors, conditions, path, |errors, condition, path| {
         label_key(errors, &condition.type_, &path.child("type"));
         errors.one_of(&path.child("status"), Some(&condition.status), STATUSES);
         let generation = condition.observed_generation.unwrap_or_default();
@@ -23,7 +32,7 @@ pub(crate) fn conditions(errors: &mut Errors, conditions: &[Condition], path: &P
         if condition.last_transition_time.0.as_second() == UNSET_TIME {
             errors.required(&path.child("lastTransitionTime"), "");
         }
-        errors.required_format(&path.child("reason"), &condition.reason, reason);
+        errors.required_format(&path.child("reason"), &condition.reason, condition_reason_errors);
         for (field, value, max) in
             [("reason", &condition.reason, 1024), ("message", &condition.message, 32 << 10)]
         {
@@ -32,7 +41,7 @@ pub(crate) fn conditions(errors: &mut Errors, conditions: &[Condition], path: &P
     });
 }
 
-fn reason(value: &str) -> Vec<String> {
+fn condition_reason_errors(value: &str) -> Vec<String> {
     if value.starts_with(|first: char| first.is_ascii_alphabetic())
         && value.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_,:".contains(&byte))
         && !value.ends_with([',', ':'])

@@ -8,7 +8,7 @@ use serde::Serialize;
 use crate::field::{Errors, Path, json};
 
 /// Checks each item at its own path.
-pub(crate) fn each<'a, T>(
+pub(crate) fn validate_each<'a, T>(
     errors: &mut Errors,
     items: &'a [T],
     path: &Path<'_>,
@@ -20,7 +20,7 @@ pub(crate) fn each<'a, T>(
 }
 
 /// As [`each`], but refuses more than `max` items without reading them.
-pub(crate) fn at_most<'a, T>(
+pub(crate) fn validate_bounded_list<'a, T>(
     errors: &mut Errors,
     max: usize,
     items: &'a [T],
@@ -30,11 +30,11 @@ pub(crate) fn at_most<'a, T>(
     if items.len() > max {
         return errors.too_many(path, items.len(), max);
     }
-    each(errors, items, path, check);
+    validate_each(errors, items, path, check);
 }
 
 /// Refuses items that repeat a key. The error names the item, or its `field`.
-pub(crate) fn distinct<K: Hash + Eq + Serialize>(
+pub(crate) fn reject_duplicate_keys<K: Hash + Eq + Serialize>(
     errors: &mut Errors,
     keys: impl IntoIterator<Item = K>,
     path: &Path<'_>,
@@ -43,14 +43,18 @@ pub(crate) fn distinct<K: Hash + Eq + Serialize>(
     let mut seen = HashSet::new();
     for (index, key) in keys.into_iter().enumerate() {
         if let Some(key) = seen.replace(key) {
-            let item = path.index(index);
-            errors.duplicate(&field.map_or(item, |field| item.child(field)), json(&key));
+            let item_path = path.index(index);
+            let error_path = match field {
+                Some(field) => item_path.child(field),
+                None => item_path,
+            };
+            errors.duplicate(&error_path, json(&key));
         }
     }
 }
 
 /// Refuses values beside `*`. Returns whether the list has that wildcard.
-pub(crate) fn lone_wildcard(
+pub(crate) fn reject_values_beside_wildcard(
     errors: &mut Errors,
     values: &[String],
     path: &Path<'_>,

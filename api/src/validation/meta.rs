@@ -7,7 +7,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{
 };
 use serde_json::Value;
 
-use super::lists::each;
+use super::lists::validate_each;
 use super::names::{self, NameRule};
 use crate::field::{Errors, FieldError, Path, json, list, text};
 
@@ -35,28 +35,28 @@ impl MetaRules {
     }
 }
 
-/// Checks a new object: its metadata first, then by `own` what its kind demands.
+/// Checks a new object: its metadata first, then by `validate_kind` what its kind demands.
 pub fn check_create(
     meta: &ObjectMeta,
     rules: MetaRules,
-    own: impl FnOnce(&mut Errors),
+    validate_kind: impl FnOnce(&mut Errors),
 ) -> Vec<FieldError> {
     let mut errors = Errors::new();
-    object_meta(&mut errors, meta, rules);
-    own(&mut errors);
+    validate_new_metadata(&mut errors, meta, rules);
+    validate_kind(&mut errors);
     errors.into_vec()
 }
 
 /// Checks an update: the metadata of the `new` and the `old` object first, then
-/// by `own` what their kind demands.
+/// by `validate_kind` what their kind demands.
 pub fn check_update(
     new: &ObjectMeta,
     old: &ObjectMeta,
-    own: impl FnOnce(&mut Errors),
+    validate_kind: impl FnOnce(&mut Errors),
 ) -> Vec<FieldError> {
     let mut errors = Errors::new();
-    object_meta_update(&mut errors, new, old);
-    own(&mut errors);
+    validate_metadata_update(&mut errors, new, old);
+    validate_kind(&mut errors);
     errors.into_vec()
 }
 
@@ -71,7 +71,7 @@ pub fn generic_update(new: &ObjectMeta, old: &ObjectMeta) -> Vec<FieldError> {
 }
 
 /// A `generateName` has been turned into a name before.
-pub(crate) fn object_meta(errors: &mut Errors, meta: &ObjectMeta, rules: MetaRules) {
+pub(crate) fn validate_new_metadata(errors: &mut Errors, meta: &ObjectMeta, rules: MetaRules) {
     let path = Path::root("metadata");
     let name = text(&meta.name);
     let prefix = text(&meta.generate_name);
@@ -93,13 +93,13 @@ pub(crate) fn object_meta(errors: &mut Errors, meta: &ObjectMeta, rules: MetaRul
     } else {
         errors.format(&path.child("namespace"), namespace, names::dns1123_label);
     }
-    common(errors, meta, &path);
+    validate_common_metadata(errors, meta, &path);
 }
 
-fn object_meta_update(errors: &mut Errors, new: &ObjectMeta, old: &ObjectMeta) {
+fn validate_metadata_update(errors: &mut Errors, new: &ObjectMeta, old: &ObjectMeta) {
     let path = Path::root("metadata");
     if old.deletion_timestamp.is_some() {
-        no_new_finalizers(errors, new, old, &path.child("finalizers"));
+        reject_new_finalizers(errors, new, old, &path.child("finalizers"));
     }
     if new.generation.unwrap_or_default() < old.generation.unwrap_or_default() {
         let generation = new.generation.unwrap_or_default();
@@ -123,19 +123,23 @@ fn object_meta_update(errors: &mut Errors, new: &ObjectMeta, old: &ObjectMeta) {
         &new.deletion_grace_period_seconds,
         &old.deletion_grace_period_seconds,
     );
-    common(errors, new, &path);
+    validate_common_metadata(errors, new, &path);
 }
 
 /// Checks the metadata of a pod template, where names play no part.
 pub fn template_meta(errors: &mut Errors, meta: Option<&ObjectMeta>, path: &Path<'_>) {
     if let Some(meta) = meta {
         labels(errors, meta.labels.as_ref(), &path.child("labels"));
-        annotations(errors, meta.annotations.as_ref(), &path.child("annotations"));
+        validate_annotations(errors, meta.annotations.as_ref(), &path.child("annotations"));
     }
 }
 
 /// Checks the metadata of a claim template, which has only labels and annotations.
-pub(crate) fn claim_template_meta(errors: &mut Errors, meta: Option<&ObjectMeta>, path: &Path<'_>) {
+pub(crate) fn validate_claim_template_metadata(
+    errors: &mut Errors,
+    meta: Option<&ObjectMeta>,
+    path: &Path<'_>,
+) {
     template_meta(errors, meta, path);
     for (field, _) in json(&meta).as_object().into_iter().flatten() {
         if !matches!(field.as_str(), "labels" | "annotations") {
@@ -144,12 +148,12 @@ pub(crate) fn claim_template_meta(errors: &mut Errors, meta: Option<&ObjectMeta>
     }
 }
 
-fn common(errors: &mut Errors, meta: &ObjectMeta, path: &Path<'_>) {
+fn validate_common_metadata(errors: &mut Errors, meta: &ObjectMeta, path: &Path<'_>) {
     errors.non_negative(&path.child("generation"), meta.generation.unwrap_or_default());
     labels(errors, meta.labels.as_ref(), &path.child("labels"));
-    annotations(errors, meta.annotations.as_ref(), &path.child("annotations"));
-    owner_references(errors, list(&meta.owner_references), &path.child("ownerReferences"));
-    finalizer_names(errors, list(&meta.finalizers), &path.child("finalizers"));
+    validate_annotations(errors, meta.annotations.as_ref(), &path.child("annotations"));
+    validate_owner_references(errors, list(&meta.owner_references), &path.child("ownerReferences"));
+    validate_finalizer_names(errors, list(&meta.finalizers), &path.child("finalizers"));
 }
 
 /// Checks the keys and values of a set of labels.
@@ -165,22 +169,22 @@ pub fn label_key(errors: &mut Errors, key: &str, path: &Path<'_>) {
     errors.format(path, key, names::qualified_name);
 }
 
-fn annotations(
+fn validate_annotations(
     errors: &mut Errors,
     annotations: Option<&BTreeMap<String, String>>,
     path: &Path<'_>,
 ) {
-    let mut bytes = 0;
+    let mut total_bytes = 0;
     for (key, value) in annotations.into_iter().flatten() {
         // Unlike in labels, upper case is fine in the prefix.
         errors.invalid_each(path, key, names::qualified_name(&key.to_lowercase()));
-        bytes += key.len() + value.len();
+        total_bytes += key.len() + value.len();
     }
-    errors.max_bytes(path, bytes, ANNOTATIONS_MAX_BYTES);
+    errors.max_bytes(path, total_bytes, ANNOTATIONS_MAX_BYTES);
 }
 
-fn owner_references(errors: &mut Errors, owners: &[OwnerReference], path: &Path<'_>) {
-    let mut controller: Option<String> = None;
+fn validate_owner_references(errors: &mut Errors, owners: &[OwnerReference], path: &Path<'_>) {
+    let mut first_controller: Option<String> = None;
     for owner in owners {
         let version = owner.api_version.rsplit('/').next().unwrap_or_default();
         if version.is_empty() || owner.api_version.matches('/').count() > 1 {
@@ -198,8 +202,8 @@ fn owner_references(errors: &mut Errors, owners: &[OwnerReference], path: &Path<
         }
         if owner.controller == Some(true) {
             let current = format!("{}/{}", owner.kind, owner.name);
-            match &controller {
-                None => controller = Some(current),
+            match &first_controller {
+                None => first_controller = Some(current),
                 Some(first) => errors.invalid(
                     path,
                     json(owners),
@@ -215,42 +219,48 @@ fn owner_references(errors: &mut Errors, owners: &[OwnerReference], path: &Path<
 
 /// Checks finalizers: qualified names, those without a domain being known.
 pub fn finalizers(errors: &mut Errors, finalizers: &[String], path: &Path<'_>) {
-    finalizer_names(errors, finalizers, path);
-    for finalizer in finalizers.iter().filter(|name| lacks_domain(name)) {
-        errors.invalid(path, finalizer.as_str(), NO_DOMAIN);
+    validate_finalizer_names(errors, finalizers, path);
+    for finalizer in finalizers.iter().filter(|name| lacks_required_domain(name)) {
+        errors.invalid(path, finalizer.as_str(), MISSING_DOMAIN_MESSAGE);
     }
 }
 
-const NO_DOMAIN: &str = "name is neither a standard finalizer name nor is it fully qualified";
+const MISSING_DOMAIN_MESSAGE: &str =
+    "name is neither a standard finalizer name nor is it fully qualified";
 
-fn lacks_domain(finalizer: &str) -> bool {
+fn lacks_required_domain(finalizer: &str) -> bool {
     !finalizer.contains('/') && !matches!(finalizer, "kubernetes" | "orphan" | "foregroundDeletion")
 }
 
 /// Refuses finalizers without a domain, on the built-in kinds where upstream does.
-pub(crate) fn finalizer_domains(errors: &mut Errors, meta: &ObjectMeta, group: &str, kind: &str) {
-    const LENIENT: [&str; 5] = [
+pub(crate) fn validate_finalizer_domains(
+    errors: &mut Errors,
+    meta: &ObjectMeta,
+    group: &str,
+    kind: &str,
+) {
+    const EXEMPT_GROUPS: [&str; 5] = [
         "admissionregistration.k8s.io",
         "apiregistration.k8s.io",
         "coordination.k8s.io",
         "node.k8s.io",
         "policy",
     ];
-    if LENIENT.contains(&group) || (group, kind) == ("", "Event") {
+    if EXEMPT_GROUPS.contains(&group) || (group, kind) == ("", "Event") {
         return;
     }
     let path = Path::root("metadata.finalizers");
     for (index, finalizer) in list(&meta.finalizers).iter().enumerate() {
-        if lacks_domain(finalizer) {
-            errors.invalid(&path.index(index), finalizer.as_str(), NO_DOMAIN);
+        if lacks_required_domain(finalizer) {
+            errors.invalid(&path.index(index), finalizer.as_str(), MISSING_DOMAIN_MESSAGE);
         }
     }
 }
 
 /// Warnings about the finalizers without a domain that a custom object gains.
 pub fn finalizer_warnings(object: &Value, old: &Value) -> Vec<String> {
-    let known: HashSet<&str> = crate::meta::finalizers(old).collect();
-    let added = crate::meta::finalizers(object).filter(|name| !known.contains(name));
+    let old_finalizers: HashSet<&str> = crate::meta::finalizers(old).collect();
+    let added = crate::meta::finalizers(object).filter(|name| !old_finalizers.contains(name));
     let warning = |name: &str| {
         let hint = if name.contains('.') { " including a path (/)" } else { "" };
         format!(
@@ -258,10 +268,10 @@ pub fn finalizer_warnings(object: &Value, old: &Value) -> Vec<String> {
              avoid accidental conflicts with other finalizer writers"
         )
     };
-    added.filter(|name| lacks_domain(name)).map(warning).take(100).collect()
+    added.filter(|name| lacks_required_domain(name)).map(warning).take(100).collect()
 }
 
-fn finalizer_names(errors: &mut Errors, finalizers: &[String], path: &Path<'_>) {
+fn validate_finalizer_names(errors: &mut Errors, finalizers: &[String], path: &Path<'_>) {
     for finalizer in finalizers {
         errors.format(path, finalizer, names::qualified_name);
     }
@@ -272,10 +282,12 @@ fn finalizer_names(errors: &mut Errors, finalizers: &[String], path: &Path<'_>) 
     }
 }
 
-fn no_new_finalizers(errors: &mut Errors, new: &ObjectMeta, old: &ObjectMeta, path: &Path<'_>) {
-    let old: HashSet<&String> = list(&old.finalizers).iter().collect();
-    let added: Vec<&String> =
-        list(&new.finalizers).iter().filter(|finalizer| !old.contains(finalizer)).collect();
+fn reject_new_finalizers(errors: &mut Errors, new: &ObjectMeta, old: &ObjectMeta, path: &Path<'_>) {
+    let old_finalizers: HashSet<&String> = list(&old.finalizers).iter().collect();
+    let added: Vec<&String> = list(&new.finalizers)
+        .iter()
+        .filter(|finalizer| !old_finalizers.contains(finalizer))
+        .collect();
     if !added.is_empty() {
         let added = added.iter().map(|name| format!("{name:?}")).collect::<Vec<_>>().join(", ");
         errors.forbidden(
@@ -299,16 +311,16 @@ pub fn label_selector(errors: &mut Errors, selector: Option<&LabelSelector>, pat
     let Some(selector) = selector else { return };
     labels(errors, selector.match_labels.as_ref(), &path.child("matchLabels"));
     let path = path.child("matchExpressions");
-    each(errors, list(&selector.match_expressions), &path, selector_requirement);
+    validate_each(errors, list(&selector.match_expressions), &path, validate_selector_requirement);
 }
 
-fn selector_requirement(
+fn validate_selector_requirement(
     errors: &mut Errors,
     requirement: &LabelSelectorRequirement,
     path: &Path<'_>,
 ) {
     let values = list(&requirement.values);
-    set_operator(errors, &requirement.operator, values, path);
+    validate_set_based_operator(errors, &requirement.operator, values, path);
     label_key(errors, &requirement.key, &path.child("key"));
     let values_path = path.child("values");
     for (index, value) in values.iter().enumerate() {
@@ -317,8 +329,13 @@ fn selector_requirement(
 }
 
 /// Checks the operator of a set-based requirement, and that it has values if it needs them.
-pub(crate) fn set_operator(errors: &mut Errors, name: &str, values: &[String], path: &Path<'_>) {
-    match name {
+pub(crate) fn validate_set_based_operator(
+    errors: &mut Errors,
+    operator: &str,
+    values: &[String],
+    path: &Path<'_>,
+) {
+    match operator {
         "In" | "NotIn" if values.is_empty() => {
             let detail = "must be specified when `operator` is 'In' or 'NotIn'";
             errors.required(&path.child("values"), detail);
@@ -328,26 +345,26 @@ pub(crate) fn set_operator(errors: &mut Errors, name: &str, values: &[String], p
             errors.forbidden(&path.child("values"), detail);
         }
         "In" | "NotIn" | "Exists" | "DoesNotExist" => {}
-        _ => errors.invalid(&path.child("operator"), name, "not a valid selector operator"),
+        _ => errors.invalid(&path.child("operator"), operator, "not a valid selector operator"),
     }
 }
 
 /// Whether labels satisfy a selector. An invalid operator matches nothing.
 pub fn selector_matches(selector: &LabelSelector, labels: &BTreeMap<String, String>) -> bool {
-    let equal = |(key, value): (&String, &String)| labels.get(key) == Some(value);
-    let meets = |requirement: &LabelSelectorRequirement| {
+    let has_label = |(key, value): (&String, &String)| labels.get(key) == Some(value);
+    let is_satisfied = |requirement: &LabelSelectorRequirement| {
         let value = labels.get(&requirement.key);
-        let listed = value.is_some_and(|value| list(&requirement.values).contains(value));
+        let is_listed = value.is_some_and(|value| list(&requirement.values).contains(value));
         match requirement.operator.as_str() {
-            "In" => listed,
-            "NotIn" => !listed,
+            "In" => is_listed,
+            "NotIn" => !is_listed,
             "Exists" => value.is_some(),
             "DoesNotExist" => value.is_none(),
             _ => false,
         }
     };
-    selector.match_labels.iter().flatten().all(equal)
-        && list(&selector.match_expressions).iter().all(meets)
+    selector.match_labels.iter().flatten().all(has_label)
+        && list(&selector.match_expressions).iter().all(is_satisfied)
 }
 
 #[cfg(test)]

@@ -8,8 +8,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 /// which may end in a dash.
 pub type NameRule = fn(name: &str, prefix: bool) -> Vec<String>;
 
-const LABEL_MAX: usize = 63;
-const SUBDOMAIN_MAX: usize = 253;
+const LABEL_MAX_BYTES: usize = 63;
+const SUBDOMAIN_MAX_BYTES: usize = 253;
 
 /// The message that a value is longer than `max`.
 pub fn too_long(max: usize) -> String {
@@ -17,45 +17,49 @@ pub fn too_long(max: usize) -> String {
 }
 
 /// A message with examples and the regular expression that states the format.
-fn format_message(message: &str, regex: &str, examples: &[&str]) -> String {
+fn invalid_format_message(message: &str, regex: &str, examples: &[&str]) -> String {
     let examples: Vec<String> = examples.iter().map(|example| format!("'{example}', ")).collect();
     format!("{message} (e.g. {}regex used for validation is '{regex}')", examples.join(" or "))
 }
 
-fn max_length(value: &str, max: usize) -> Vec<String> {
+fn length_errors(value: &str, max: usize) -> Vec<String> {
     if value.len() > max { vec![too_long(max)] } else { Vec::new() }
 }
 
-/// Whether `value` starts and ends with an `edge` byte and has only those and `inner` bytes.
-pub(crate) fn matches_word(value: &str, edge: impl Fn(u8) -> bool, inner: &[u8]) -> bool {
+/// Whether `value` starts and ends with an `is_allowed` byte and has only those and `inner_only` bytes.
+pub(crate) fn has_only_allowed_bytes(
+    value: &str,
+    is_allowed: impl Fn(u8) -> bool,
+    inner_only: &[u8],
+) -> bool {
     let first = value.bytes().next();
     let last = value.bytes().next_back();
-    first.is_some_and(&edge)
-        && last.is_some_and(&edge)
-        && value.bytes().all(|byte| edge(byte) || inner.contains(&byte))
+    first.is_some_and(&is_allowed)
+        && last.is_some_and(&is_allowed)
+        && value.bytes().all(|byte| is_allowed(byte) || inner_only.contains(&byte))
 }
 
-pub(crate) fn is_lower_alnum(byte: u8) -> bool {
+pub(crate) fn is_lowercase_or_digit(byte: u8) -> bool {
     byte.is_ascii_lowercase() || byte.is_ascii_digit()
 }
 
 /// `[a-z0-9]([-a-z0-9]*[a-z0-9])?`
-fn matches_label(value: &str) -> bool {
-    matches_word(value, is_lower_alnum, b"-")
+fn matches_dns_label_pattern(value: &str) -> bool {
+    has_only_allowed_bytes(value, is_lowercase_or_digit, b"-")
 }
 
 /// `([A-Za-z0-9][-A-Za-z0-9_.]*)?[A-Za-z0-9]`
-fn matches_qualified(value: &str) -> bool {
-    matches_word(value, |byte| byte.is_ascii_alphanumeric(), b"-_.")
+fn matches_qualified_name_pattern(value: &str) -> bool {
+    has_only_allowed_bytes(value, |byte| byte.is_ascii_alphanumeric(), b"-_.")
 }
 
 /// A DNS label as RFC 1123 has it: 63 characters of `a-z`, `0-9` and `-`.
 pub fn dns1123_label(value: &str) -> Vec<String> {
-    let mut messages = max_length(value, LABEL_MAX);
+    let mut messages = length_errors(value, LABEL_MAX_BYTES);
     if value.contains('.') && dns1123_subdomain(value).is_empty() {
         messages.push("must not contain dots".to_owned());
-    } else if !matches_label(value) {
-        messages.push(format_message(
+    } else if !matches_dns_label_pattern(value) {
+        messages.push(invalid_format_message(
             "a lowercase RFC 1123 label must consist of lower case alphanumeric characters or \
              '-', and must start and end with an alphanumeric character",
             "[a-z0-9]([-a-z0-9]*[a-z0-9])?",
@@ -67,9 +71,9 @@ pub fn dns1123_label(value: &str) -> Vec<String> {
 
 /// DNS labels joined by dots, 253 characters at most.
 pub fn dns1123_subdomain(value: &str) -> Vec<String> {
-    let mut messages = max_length(value, SUBDOMAIN_MAX);
-    if !value.split('.').all(matches_label) {
-        messages.push(format_message(
+    let mut messages = length_errors(value, SUBDOMAIN_MAX_BYTES);
+    if !value.split('.').all(matches_dns_label_pattern) {
+        messages.push(invalid_format_message(
             "a lowercase RFC 1123 subdomain must consist of lower case alphanumeric characters, \
              '-' or '.', and must start and end with an alphanumeric character",
             r"[a-z0-9]([-a-z0-9]*[a-z0-9])?(\.[a-z0-9]([-a-z0-9]*[a-z0-9])?)*",
@@ -81,9 +85,11 @@ pub fn dns1123_subdomain(value: &str) -> Vec<String> {
 
 /// A DNS label as RFC 1035 has it: it starts with a letter.
 pub fn dns1035_label(value: &str) -> Vec<String> {
-    let mut messages = max_length(value, LABEL_MAX);
-    if !matches_label(value) || !value.starts_with(|first: char| first.is_ascii_lowercase()) {
-        messages.push(format_message(
+    let mut messages = length_errors(value, LABEL_MAX_BYTES);
+    if !matches_dns_label_pattern(value)
+        || !value.starts_with(|first: char| first.is_ascii_lowercase())
+    {
+        messages.push(invalid_format_message(
             "a DNS-1035 label must consist of lower case alphanumeric characters or '-', start \
              with an alphabetic character, and end with an alphanumeric character",
             "[a-z]([-a-z0-9]*[a-z0-9])?",
@@ -95,10 +101,10 @@ pub fn dns1035_label(value: &str) -> Vec<String> {
 
 /// A subdomain whose first label may be `*`.
 pub fn wildcard_subdomain(value: &str) -> Vec<String> {
-    let mut messages = max_length(value, SUBDOMAIN_MAX);
-    let rest = value.strip_prefix("*.");
-    if !rest.is_some_and(|rest| rest.split('.').all(matches_label)) {
-        messages.push(format_message(
+    let mut messages = length_errors(value, SUBDOMAIN_MAX_BYTES);
+    let subdomain = value.strip_prefix("*.");
+    if !subdomain.is_some_and(|subdomain| subdomain.split('.').all(matches_dns_label_pattern)) {
+        messages.push(invalid_format_message(
             "a wildcard DNS-1123 subdomain must start with '*.', followed by a valid DNS \
              subdomain, which must consist of lower case alphanumeric characters, '-' or '.' and \
              end with an alphanumeric character",
@@ -111,7 +117,7 @@ pub fn wildcard_subdomain(value: &str) -> Vec<String> {
 
 /// A label key and the like: `[prefix/]name`.
 pub fn qualified_name(value: &str) -> Vec<String> {
-    const CHARACTERS: &str = "must consist of alphanumeric characters, '-', '_' or '.', and must \
+    const CHARACTERS_MESSAGE: &str = "must consist of alphanumeric characters, '-', '_' or '.', and must \
                               start and end with an alphanumeric character";
     const REGEX: &str = "([A-Za-z0-9][-A-Za-z0-9_.]*)?[A-Za-z0-9]";
     const EXAMPLES: [&str; 3] = ["MyName", "my.name", "123-abc"];
@@ -120,7 +126,7 @@ pub fn qualified_name(value: &str) -> Vec<String> {
     let name = match value.split_once('/') {
         None => value,
         Some((_, name)) if name.contains('/') => {
-            let message = format_message(CHARACTERS, REGEX, &EXAMPLES);
+            let message = invalid_format_message(CHARACTERS_MESSAGE, REGEX, &EXAMPLES);
             return vec![format!(
                 "a qualified name {message} with an optional DNS subdomain prefix and '/' (e.g. \
                  'example.com/MyName')"
@@ -141,11 +147,14 @@ pub fn qualified_name(value: &str) -> Vec<String> {
     };
     if name.is_empty() {
         messages.push("name part must be non-empty".to_owned());
-    } else if name.len() > LABEL_MAX {
-        messages.push(format!("name part {}", too_long(LABEL_MAX)));
+    } else if name.len() > LABEL_MAX_BYTES {
+        messages.push(format!("name part {}", too_long(LABEL_MAX_BYTES)));
     }
-    if !matches_qualified(name) {
-        messages.push(format!("name part {}", format_message(CHARACTERS, REGEX, &EXAMPLES)));
+    if !matches_qualified_name_pattern(name) {
+        messages.push(format!(
+            "name part {}",
+            invalid_format_message(CHARACTERS_MESSAGE, REGEX, &EXAMPLES)
+        ));
     }
     messages
 }
@@ -158,9 +167,9 @@ pub fn domain_prefixed(value: &str) -> Vec<String> {
                 .into_iter()
                 .map(|message| format!("prefix part {message}"))
                 .collect();
-            let in_url =
+            let is_allowed_in_url =
                 |byte: u8| byte.is_ascii_alphanumeric() || b"/-._~%!$&'()*+,;=:".contains(&byte);
-            if !path.bytes().all(in_url) {
+            if !path.bytes().all(is_allowed_in_url) {
                 let regex = r"[A-Za-z0-9/\-._~%!$&'()*+,;=:]+";
                 messages.push(format!("Invalid path (regex used for validation is '{regex}')"));
             }
@@ -172,9 +181,9 @@ pub fn domain_prefixed(value: &str) -> Vec<String> {
 
 /// The value of a label; may be empty.
 pub fn label_value(value: &str) -> Vec<String> {
-    let mut messages = max_length(value, LABEL_MAX);
-    if !value.is_empty() && !matches_qualified(value) {
-        messages.push(format_message(
+    let mut messages = length_errors(value, LABEL_MAX_BYTES);
+    if !value.is_empty() && !matches_qualified_name_pattern(value) {
+        messages.push(invalid_format_message(
             "a valid label must be an empty string or consist of alphanumeric characters, '-', \
              '_' or '.', and must start and end with an alphanumeric character",
             "(([A-Za-z0-9][-A-Za-z0-9_.]*)?[A-Za-z0-9])?",
@@ -186,10 +195,10 @@ pub fn label_value(value: &str) -> Vec<String> {
 
 /// A key of a ConfigMap or Secret: it has to serve as a file name.
 pub fn config_key(value: &str) -> Vec<String> {
-    let mut messages = max_length(value, SUBDOMAIN_MAX);
+    let mut messages = length_errors(value, SUBDOMAIN_MAX_BYTES);
     let allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-._".contains(&byte);
     if value.is_empty() || !value.bytes().all(allowed) {
-        messages.push(format_message(
+        messages.push(invalid_format_message(
             "a valid config key must consist of alphanumeric characters, '-', '_' or '.'",
             "[-._a-zA-Z0-9]+",
             &["key.name", "KEY_NAME", "key-name"],
@@ -235,8 +244,8 @@ pub fn path_segment(value: &str) -> Vec<String> {
 
 /// The name of a port: 15 characters with a letter among them.
 pub fn port_name(value: &str) -> Vec<String> {
-    let mut messages = max_length(value, 15);
-    if value.is_empty() || !value.bytes().all(|byte| is_lower_alnum(byte) || byte == b'-') {
+    let mut messages = length_errors(value, 15);
+    if value.is_empty() || !value.bytes().all(|byte| is_lowercase_or_digit(byte) || byte == b'-') {
         messages.push(
             "must contain only alpha-numeric characters (a-z, 0-9), and hyphens (-)".to_owned(),
         );
@@ -255,15 +264,15 @@ pub fn port_name(value: &str) -> Vec<String> {
 
 /// A port number.
 pub fn port_number(value: i64) -> Vec<String> {
-    range(value, 1, 65535)
+    range_errors(value, 1, 65535)
 }
 
 /// A user or group id.
 pub fn id(value: i64) -> Vec<String> {
-    range(value, 0, i64::from(i32::MAX))
+    range_errors(value, 0, i64::from(i32::MAX))
 }
 
-fn range(value: i64, min: i64, max: i64) -> Vec<String> {
+fn range_errors(value: i64, min: i64, max: i64) -> Vec<String> {
     if (min..=max).contains(&value) {
         return Vec::new();
     }
@@ -307,10 +316,10 @@ pub fn parse_cidr(value: &str) -> Option<(IpAddr, u8)> {
 }
 
 /// Whether a list of addresses or CIDRs has at most one of each IP family.
-pub(crate) fn one_per_family(addresses: &[impl AsRef<str>]) -> bool {
+pub(crate) fn has_at_most_one_per_ip_family(addresses: &[impl AsRef<str>]) -> bool {
     match addresses {
         [] | [_] => true,
-        [one, other] => one.as_ref().contains(':') != other.as_ref().contains(':'),
+        [first, second] => first.as_ref().contains(':') != second.as_ref().contains(':'),
         _ => false,
     }
 }
@@ -321,7 +330,7 @@ pub fn percent(value: &str) -> Vec<String> {
     if !digits.is_empty() && digits.bytes().all(|byte| byte.is_ascii_digit()) {
         return Vec::new();
     }
-    vec![format_message(
+    vec![invalid_format_message(
         "a valid percent string must be a numeric string followed by an ending '%'",
         "[0-9]+%",
         &["1%", "93%"],
@@ -333,7 +342,7 @@ pub fn http_header_name(value: &str) -> Vec<String> {
     if !value.is_empty() && value.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-') {
         return Vec::new();
     }
-    vec![format_message(
+    vec![invalid_format_message(
         "a valid HTTP header must consist of alphanumeric characters or '-'",
         "[-A-Za-z0-9]+",
         &["X-Header-Name"],
@@ -341,7 +350,7 @@ pub fn http_header_name(value: &str) -> Vec<String> {
 }
 
 /// Replaces a trailing dash, which a name prefix may have, by a letter.
-fn mask_dash(name: &str, prefix: bool) -> std::borrow::Cow<'_, str> {
+fn mask_trailing_dash(name: &str, prefix: bool) -> std::borrow::Cow<'_, str> {
     match name.strip_suffix('-') {
         Some(stem) if prefix && name.len() > 1 => format!("{stem}a").into(),
         _ => name.into(),
@@ -350,17 +359,17 @@ fn mask_dash(name: &str, prefix: bool) -> std::borrow::Cow<'_, str> {
 
 /// Names of most kinds: a DNS subdomain.
 pub fn subdomain_name(name: &str, prefix: bool) -> Vec<String> {
-    dns1123_subdomain(&mask_dash(name, prefix))
+    dns1123_subdomain(&mask_trailing_dash(name, prefix))
 }
 
 /// Names of namespaces and the like: a DNS label.
 pub fn label_name(name: &str, prefix: bool) -> Vec<String> {
-    dns1123_label(&mask_dash(name, prefix))
+    dns1123_label(&mask_trailing_dash(name, prefix))
 }
 
 /// Names of services: a DNS label that starts with a letter.
 pub fn service_name(name: &str, prefix: bool) -> Vec<String> {
-    dns1035_label(&mask_dash(name, prefix))
+    dns1035_label(&mask_trailing_dash(name, prefix))
 }
 
 /// Names of RBAC kinds: whatever fits in a URL path.
@@ -373,7 +382,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn messages_are_upstreams() {
+    fn messages_match_kubernetes() {
         assert_eq!(
             dns1123_label("A_b"),
             ["a lowercase RFC 1123 label must consist of lower case alphanumeric characters or \
@@ -392,8 +401,8 @@ mod tests {
     #[test]
     fn formats_accept_and_refuse() {
         let long = "a".repeat(64);
-        type Check = fn(&str) -> Vec<String>;
-        let cases: &[(&str, Check, &[&str], &[&str])] = &[
+        type FormatCheck = fn(&str) -> Vec<String>;
+        let cases: &[(&str, FormatCheck, &[&str], &[&str])] = &[
             ("label", dns1123_label, &["a", "1a", "a-b"], &["", "-a", "a-", "A", "a.b", &long]),
             ("subdomain", dns1123_subdomain, &["a", "a.b-c.1"], &["", ".", "a.", "a..b", "a_b"]),
             ("1035", dns1035_label, &["a", "a1"], &["1a", "", "a-"]),
@@ -445,12 +454,12 @@ mod tests {
     }
 
     #[test]
-    fn words_have_inner_bytes_only_inside() {
+    fn separators_are_not_allowed_at_the_start_or_end() {
         for word in ["a", "a-b", "0_-a"] {
-            assert!(matches_word(word, is_lower_alnum, b"-_"), "{word}");
+            assert!(has_only_allowed_bytes(word, is_lowercase_or_digit, b"-_"), "{word}");
         }
         for word in ["", "-", "_a", "a-", "a.b", "aBc", "aäb"] {
-            assert!(!matches_word(word, is_lower_alnum, b"-_"), "{word}");
+            assert!(!has_only_allowed_bytes(word, is_lowercase_or_digit, b"-_"), "{word}");
         }
     }
 }

@@ -11,28 +11,32 @@ use std::hash::Hash;
 
 use crate::field::FieldError;
 
-/// The `errors` of an update without those of the `stored` object.
-pub(crate) fn new_errors(
+/// The `errors` of an update without those of the `stored_errors` object.
+pub(crate) fn drop_existing_errors(
     mut errors: Vec<FieldError>,
-    stored: impl FnOnce() -> Vec<FieldError>,
+    stored_errors: impl FnOnce() -> Vec<FieldError>,
 ) -> Vec<FieldError> {
     if errors.is_empty() {
         return errors;
     }
-    let mut excuses = HashMap::new();
-    for error in stored() {
-        *excuses.entry(identity(&error)).or_insert(0_usize) += 1;
+    let mut existing_counts = HashMap::new();
+    for error in stored_errors() {
+        *existing_counts.entry(comparison_key(&error)).or_insert(0_usize) += 1;
     }
-    errors.retain(|error| {
-        let left = excuses.get_mut(&identity(error)).filter(|left| **left > 0);
-        left.map(|left| *left -= 1).is_none()
+    errors.retain(|error| match existing_counts.get_mut(&comparison_key(error)) {
+        // Each error of the stored object cancels only one error of the update.
+        Some(remaining) if *remaining > 0 => {
+            *remaining -= 1;
+            false
+        }
+        _ => true,
     });
     errors
 }
 
 /// Identifies an error across an update. Indexes are left out, because items shift. So is
 /// a value that is an object, because its other fields may change.
-fn identity(error: &FieldError) -> impl Eq + Hash + use<> {
+fn comparison_key(error: &FieldError) -> impl Eq + Hash + use<> {
     let steps = error.field.split(['[', ']']).filter(|step| step.parse::<usize>().is_err());
     let value = (!error.value.is_object()).then(|| error.value.to_string());
     (steps.collect::<String>(), error.reason as u8, value, error.detail.clone())

@@ -5,81 +5,103 @@ use std::collections::HashSet;
 use k8s_openapi::api::admissionregistration::v1::{ServiceReference, WebhookClientConfig};
 
 use crate::field::{Errors, Path, json, text};
-use crate::validation::lists::each;
+use crate::validation::lists::validate_each;
 use crate::validation::names;
 
 /// Checks the address of a webhook.
-pub(crate) fn client_config(errors: &mut Errors, client: &WebhookClientConfig, path: &Path<'_>) {
+pub(crate) fn validate_webhook_client_config(
+    errors: &mut Errors,
+    client: &WebhookClientConfig,
+    path: &Path<'_>,
+) {
     match (&client.url, &client.service) {
-        (Some(address), None) => url(errors, address, &path.child("url")),
-        (None, Some(reference)) => service(errors, reference, &path.child("service")),
+        (Some(address), None) => validate_webhook_url(errors, address, &path.child("url")),
+        (None, Some(reference)) => {
+            validate_service_reference(errors, reference, &path.child("service"))
+        }
         _ => errors.required(path, "exactly one of url or service is required"),
     }
 }
 
 /// Checks the versions of the review that a webhook understands.
-pub(crate) fn review_versions(errors: &mut Errors, versions: &[String], path: &Path<'_>) {
+pub(crate) fn validate_review_versions(errors: &mut Errors, versions: &[String], path: &Path<'_>) {
     if versions.is_empty() {
         return errors.required(path, "must specify one of v1, v1beta1");
     }
     let mut listed = HashSet::new();
-    each(errors, versions, path, |errors, version, path| match listed.insert(version.as_str()) {
-        true => errors.format(path, version, names::dns1035_label),
-        false => errors.invalid(path, version.as_str(), "duplicate version"),
+    validate_each(errors, versions, path, |errors, version, path| {
+        if listed.insert(version.as_str()) {
+            errors.format(path, version, names::dns1035_label);
+        } else {
+            errors.invalid(path, version.as_str(), "duplicate version");
+        }
     });
     if !listed.contains("v1") && !listed.contains("v1beta1") {
         errors.invalid(path, json(versions), "must include at least one of v1, v1beta1");
     }
 }
 
-fn service(errors: &mut Errors, service: &ServiceReference, path: &Path<'_>) {
+fn validate_service_reference(errors: &mut Errors, service: &ServiceReference, path: &Path<'_>) {
     errors.non_empty(&service.name, &path.child("name"));
     errors.non_empty(&service.namespace, &path.child("namespace"));
     let port = i64::from(service.port.unwrap_or(443));
     for message in names::port_number(port) {
         errors.invalid(&path.child("port"), port, format!("port is not valid: {message}"));
     }
-    let value = text(&service.path);
+    let url_path = text(&service.path);
     let path = path.child("path");
-    if matches!(value, "" | "/") {
+    if matches!(url_path, "" | "/") {
         return;
     }
-    let Some(rest) = value.strip_prefix('/') else {
-        return errors.invalid(&path, value, "must start with a '/'");
+    let Some(relative_path) = url_path.strip_prefix('/') else {
+        return errors.invalid(&path, url_path, "must start with a '/'");
     };
     // One error is enough, as each repeats the whole path.
-    let mut segments = rest.strip_suffix('/').unwrap_or(rest).split('/').enumerate();
-    let broken = segments.find_map(|(index, segment)| match segment {
+    let mut segments =
+        relative_path.strip_suffix('/').unwrap_or(relative_path).split('/').enumerate();
+    let first_error = segments.find_map(|(index, segment)| match segment {
         "" => Some(format!("segment[{index}] may not be empty")),
-        _ => names::dns1123_subdomain(segment).pop().map(|why| format!("segment[{index}]: {why}")),
+        _ => names::dns1123_subdomain(segment)
+            .pop()
+            .map(|message| format!("segment[{index}]: {message}")),
     });
-    errors.invalid_each(&path, value, Vec::from_iter(broken));
+    errors.invalid_each(&path, url_path, Vec::from_iter(first_error));
 }
 
-fn url(errors: &mut Errors, url: &str, path: &Path<'_>) {
-    const FORM: &str = "; desired format: https://host[/path]";
+fn validate_webhook_url(errors: &mut Errors, url: &str, path: &Path<'_>) {
+    const FORMAT_HINT: &str = "; desired format: https://host[/path]";
     let (rest, fragment) = url.split_once('#').unwrap_or((url, ""));
     let (rest, query) = rest.split_once('?').unwrap_or((rest, ""));
     let (scheme, rest) = rest.split_once("://").unwrap_or_default();
     let mut host = rest.split('/').next().unwrap_or_default();
     if !scheme.eq_ignore_ascii_case("https") {
-        errors.invalid(path, scheme, format!("'https' is the only allowed URL scheme{FORM}"));
+        errors.invalid(
+            path,
+            scheme,
+            format!("'https' is the only allowed URL scheme{FORMAT_HINT}"),
+        );
     }
-    if let Some((user, after)) = host.rsplit_once('@') {
+    if let Some((user, after_user)) = host.rsplit_once('@') {
         errors.invalid(path, user, "user information is not permitted in the URL");
-        host = after;
+        host = after_user;
     }
     if host.is_empty() {
-        errors.invalid(path, host, format!("host must be specified{FORM}"));
+        errors.invalid(path, host, format!("host must be specified{FORMAT_HINT}"));
     }
-    let (_, port) = host.rsplit_once(':').filter(|_| !host.ends_with(']')).unwrap_or_default();
-    let is_escape = |after: &str| after.bytes().take(2).filter(u8::is_ascii_hexdigit).count() == 2;
-    if url.bytes().any(|byte| byte.is_ascii_control())
+    // The colons inside the brackets of an IPv6 address do not introduce a port.
+    let port = match host.rsplit_once(':') {
+        Some((_, port)) if !host.ends_with(']') => port,
+        _ => "",
+    };
+    let starts_with_two_hex_digits =
+        |text: &str| text.bytes().take(2).filter(u8::is_ascii_hexdigit).count() == 2;
+    let is_malformed = url.bytes().any(|byte| byte.is_ascii_control())
         || host.contains([' ', '{', '}', '|', '\\', '^', '`'])
         || !port.bytes().all(|byte| byte.is_ascii_digit())
-        || !rest.split('%').skip(1).all(is_escape)
-    {
-        errors.required(path, format!("url must be a valid URL: cannot parse {url:?}{FORM}"));
+        || !rest.split('%').skip(1).all(starts_with_two_hex_digits);
+    if is_malformed {
+        errors
+            .required(path, format!("url must be a valid URL: cannot parse {url:?}{FORMAT_HINT}"));
     }
     for (part, noun) in [(fragment, "fragments"), (query, "query parameters")] {
         if !part.is_empty() {

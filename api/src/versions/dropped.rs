@@ -17,23 +17,23 @@ use super::convert::{
 use crate::field::FieldError;
 
 /// A dropped group version with kinds that were removed in the same release.
-pub(super) struct Dropped {
+pub(super) struct DroppedVersion {
     pub(super) group: &'static str,
     pub(super) version: &'static str,
     /// Release that deprecated it.
     pub(super) deprecated: &'static str,
     /// Release that removed it.
     pub(super) removed: &'static str,
-    pub(super) kinds: &'static [Moved],
+    pub(super) kinds: &'static [SuccessorKind],
 }
 
 /// Current version of a dropped kind, and the conversions between the two.
-pub(super) struct Moved {
+pub(super) struct SuccessorKind {
     pub(super) group: &'static str,
     pub(super) version: &'static str,
     pub(super) plural: &'static str,
     /// Kind, plural and singular of the dropped version, if they differ.
-    pub(super) called: Option<(&'static str, &'static str, &'static str)>,
+    pub(super) old_names: Option<(&'static str, &'static str, &'static str)>,
     /// Whether the names or places of fields differ from the current kind.
     pub(super) reshaped: bool,
     pub(super) to_current: fn(&mut Value),
@@ -43,274 +43,311 @@ pub(super) struct Moved {
 }
 
 /// A group version that was deprecated in the first of `releases`, and removed at their end.
-const fn dropped(
+const fn dropped_version(
     group: &'static str,
     version: &'static str,
     releases: Range<&'static str>,
-) -> Dropped {
-    Dropped { group, version, deprecated: releases.start, removed: releases.end, kinds: &[] }
+) -> DroppedVersion {
+    DroppedVersion { group, version, deprecated: releases.start, removed: releases.end, kinds: &[] }
 }
 
-impl Dropped {
-    const fn with(self, kinds: &'static [Moved]) -> Self {
+impl DroppedVersion {
+    const fn with_kinds(self, kinds: &'static [SuccessorKind]) -> Self {
         Self { kinds, ..self }
     }
 }
 
 /// A kind that is the same in both versions.
-const fn renamed(group: &'static str, plural: &'static str) -> Moved {
-    Moved {
+const fn with_same_fields(group: &'static str, plural: &'static str) -> SuccessorKind {
+    SuccessorKind {
         group,
         version: "v1",
         plural,
-        called: None,
+        old_names: None,
         reshaped: false,
-        to_current: same,
-        from_current: same,
-        allows: nothing,
+        to_current: no_conversion,
+        from_current: no_conversion,
+        allows: allows_no_error,
     }
 }
 
 /// A kind with differing fields.
-const fn reshaped(
+const fn with_different_fields(
     group: &'static str,
     plural: &'static str,
     to_current: fn(&mut Value),
     from_current: fn(&mut Value),
-) -> Moved {
-    Moved { reshaped: true, to_current, from_current, ..renamed(group, plural) }
+) -> SuccessorKind {
+    SuccessorKind { reshaped: true, to_current, from_current, ..with_same_fields(group, plural) }
 }
 
-fn same(_: &mut Value) {}
+fn no_conversion(_: &mut Value) {}
 
-fn nothing(_: &FieldError) -> bool {
+fn allows_no_error(_: &FieldError) -> bool {
     false
 }
 
 /// A workload of a version with a default selector.
-const fn workload(plural: &'static str) -> Moved {
-    Moved {
+const fn workload_successor(plural: &'static str) -> SuccessorKind {
+    SuccessorKind {
         to_current: workloads::to_v1,
         from_current: workloads::from_v1,
-        ..renamed("apps", plural)
+        ..with_same_fields("apps", plural)
     }
 }
 
-const fn autoscaler(to_current: fn(&mut Value), from_current: fn(&mut Value)) -> Moved {
-    let moved = reshaped("autoscaling", "horizontalpodautoscalers", to_current, from_current);
-    Moved { version: "v2", allows: hpa::allows, ..moved }
+const fn autoscaler_successor(
+    to_current: fn(&mut Value),
+    from_current: fn(&mut Value),
+) -> SuccessorKind {
+    let successor =
+        with_different_fields("autoscaling", "horizontalpodautoscalers", to_current, from_current);
+    SuccessorKind { version: "v2", allows: hpa::is_allowed_in_dropped_versions, ..successor }
 }
 
-const fn webhook(plural: &'static str) -> Moved {
-    Moved { to_current: webhooks::to_v1, allows: webhooks::allows, ..renamed(ADMISSION, plural) }
+const fn webhook_successor(plural: &'static str) -> SuccessorKind {
+    SuccessorKind {
+        to_current: webhooks::to_v1,
+        allows: webhooks::is_allowed_in_v1beta1,
+        ..with_same_fields(ADMISSION, plural)
+    }
 }
 
-const fn binding(plural: &'static str) -> Moved {
-    reshaped(RBAC, plural, rbac::to_v1, rbac::from_v1)
+const fn role_binding_successor(plural: &'static str) -> SuccessorKind {
+    with_different_fields(RBAC, plural, rbac::to_v1, rbac::from_v1)
 }
 
-const fn review(plural: &'static str) -> Moved {
-    reshaped("authorization.k8s.io", plural, reviews::to_v1, reviews::from_v1)
+const fn access_review_successor(plural: &'static str) -> SuccessorKind {
+    with_different_fields("authorization.k8s.io", plural, reviews::to_v1, reviews::from_v1)
 }
 
 const ADMISSION: &str = "admissionregistration.k8s.io";
 const DEVICES: &str = "resource.k8s.io";
-const FLOWS: &str = "flowcontrol.apiserver.k8s.io";
+const FLOW_CONTROL: &str = "flowcontrol.apiserver.k8s.io";
 const NETWORKING: &str = "networking.k8s.io";
 const RBAC: &str = "rbac.authorization.k8s.io";
 const SCHEDULING: &str = "scheduling.k8s.io";
 const STORAGE: &str = "storage.k8s.io";
 
-const CRON_JOBS: Moved = renamed("batch", "cronjobs");
-const INGRESSES: Moved = reshaped(NETWORKING, "ingresses", ingress::to_v1, ingress::from_v1);
-const SLICES: Moved =
-    reshaped("discovery.k8s.io", "endpointslices", slices::to_v1, slices::from_v1);
-const FLOW_SCHEMAS: Moved = renamed(FLOWS, "flowschemas");
-const PRIORITY_LEVELS: Moved = reshaped(
-    FLOWS,
+const CRON_JOBS: SuccessorKind = with_same_fields("batch", "cronjobs");
+const INGRESSES: SuccessorKind =
+    with_different_fields(NETWORKING, "ingresses", ingress::to_v1, ingress::from_v1);
+const ENDPOINT_SLICES: SuccessorKind =
+    with_different_fields("discovery.k8s.io", "endpointslices", slices::to_v1, slices::from_v1);
+const FLOW_SCHEMAS: SuccessorKind = with_same_fields(FLOW_CONTROL, "flowschemas");
+const PRIORITY_LEVELS: SuccessorKind = with_different_fields(
+    FLOW_CONTROL,
     "prioritylevelconfigurations",
     priority_levels::v1beta2_to_v1,
     priority_levels::v1_to_v1beta2,
 );
-const PRIORITY_CLASSES: Moved = renamed(SCHEDULING, "priorityclasses");
-const DEVICE_CLASSES: Moved = renamed(DEVICES, "deviceclasses");
-const CLAIMS: Moved =
-    reshaped(DEVICES, "resourceclaims", devices::claim_to_v1, devices::claim_from_v1);
-const CLAIM_TEMPLATES: Moved =
-    reshaped(DEVICES, "resourceclaimtemplates", devices::claim_to_v1, devices::claim_from_v1);
+const PRIORITY_CLASSES: SuccessorKind = with_same_fields(SCHEDULING, "priorityclasses");
+const DEVICE_CLASSES: SuccessorKind = with_same_fields(DEVICES, "deviceclasses");
+const CLAIMS: SuccessorKind =
+    with_different_fields(DEVICES, "resourceclaims", devices::claim_to_v1, devices::claim_from_v1);
+const CLAIM_TEMPLATES: SuccessorKind = with_different_fields(
+    DEVICES,
+    "resourceclaimtemplates",
+    devices::claim_to_v1,
+    devices::claim_from_v1,
+);
 
-pub(super) const DROPPED: &[Dropped] = &[
-    dropped("apps", "v1beta2", "v1.9".."v1.16").with(&[
-        renamed("apps", "controllerrevisions"),
-        renamed("apps", "daemonsets"),
-        renamed("apps", "deployments"),
-        renamed("apps", "replicasets"),
-        renamed("apps", "statefulsets"),
-    ]),
-    dropped("apps", "v1beta1", "v1.8".."v1.16").with(&[
-        renamed("apps", "controllerrevisions"),
-        workload("deployments"),
-        workload("statefulsets"),
-    ]),
-    dropped("apps", "v1alpha1", "v1.5".."v1.5").with(&[Moved {
-        called: Some(("PetSet", "petsets", "petset")),
-        ..workload("statefulsets")
-    }]),
-    dropped("extensions", "v1beta1", "v1.8".."v1.16").with(&[
-        workload("daemonsets"),
-        workload("deployments"),
-        workload("replicasets"),
-    ]),
-    dropped("extensions", "v1beta1", "v1.9".."v1.16")
-        .with(&[renamed(NETWORKING, "networkpolicies")]),
-    dropped("extensions", "v1beta1", "v1.14".."v1.22").with(&[INGRESSES]),
-    dropped("extensions", "v1beta1", "v1.2".."v1.6")
-        .with(&[autoscaler(hpa::extensions_to_v2, hpa::v2_to_extensions)]),
-    dropped("extensions", "v1beta1", "v1.5".."v1.6").with(&[reshaped(
-        "batch",
-        "jobs",
-        jobs::to_batch,
-        jobs::from_batch,
-    )]),
-    dropped("autoscaling", "v2beta2", "v1.23".."v1.26").with(&[Moved {
-        version: "v2",
-        allows: hpa::allows,
-        ..renamed("autoscaling", "horizontalpodautoscalers")
-    }]),
-    dropped("autoscaling", "v2beta1", "v1.22".."v1.25")
-        .with(&[autoscaler(hpa::v2beta1_to_v2, hpa::v2_to_v2beta1)]),
-    dropped("batch", "v1beta1", "v1.21".."v1.25").with(&[CRON_JOBS]),
-    dropped("batch", "v2alpha1", "v1.8".."v1.21").with(&[
-        CRON_JOBS,
-        Moved { called: Some(("ScheduledJob", "scheduledjobs", "scheduledjob")), ..CRON_JOBS },
-    ]),
-    dropped(NETWORKING, "v1beta1", "v1.19".."v1.22")
-        .with(&[INGRESSES, renamed(NETWORKING, "ingressclasses")]),
-    dropped(NETWORKING, "v1beta1", "v1.34".."v1.37")
-        .with(&[renamed(NETWORKING, "ipaddresses"), renamed(NETWORKING, "servicecidrs")]),
-    dropped("policy", "v1beta1", "v1.21".."v1.25").with(&[Moved {
-        to_current: budget::to_v1,
-        from_current: budget::from_v1,
-        ..renamed("policy", "poddisruptionbudgets")
-    }]),
-    dropped(RBAC, "v1beta1", "v1.17".."v1.22").with(&[
-        renamed(RBAC, "clusterrolebindings"),
-        renamed(RBAC, "clusterroles"),
-        renamed(RBAC, "rolebindings"),
-        renamed(RBAC, "roles"),
-    ]),
-    dropped(RBAC, "v1alpha1", "v1.17".."v1.23").with(&[
-        binding("clusterrolebindings"),
-        renamed(RBAC, "clusterroles"),
-        binding("rolebindings"),
-        renamed(RBAC, "roles"),
-    ]),
-    dropped(STORAGE, "v1beta1", "v1.19".."v1.22").with(&[
-        renamed(STORAGE, "csidrivers"),
-        renamed(STORAGE, "storageclasses"),
-        renamed(STORAGE, "volumeattachments"),
-    ]),
-    dropped(STORAGE, "v1beta1", "v1.17".."v1.22").with(&[renamed(STORAGE, "csinodes")]),
-    dropped(STORAGE, "v1beta1", "v1.24".."v1.27").with(&[renamed(STORAGE, "csistoragecapacities")]),
-    dropped(STORAGE, "v1beta1", "v1.34".."v1.37")
-        .with(&[renamed(STORAGE, "volumeattributesclasses")]),
-    dropped(STORAGE, "v1alpha1", "v1.21".."v1.24")
-        .with(&[renamed(STORAGE, "csistoragecapacities"), renamed(STORAGE, "volumeattachments")]),
-    dropped(STORAGE, "v1alpha1", "v1.32".."v1.35")
-        .with(&[renamed(STORAGE, "volumeattributesclasses")]),
-    dropped(ADMISSION, "v1beta1", "v1.16".."v1.22").with(&[
-        webhook("mutatingwebhookconfigurations"),
-        webhook("validatingwebhookconfigurations"),
-    ]),
-    dropped(ADMISSION, "v1beta1", "v1.31".."v1.34").with(&[
-        renamed(ADMISSION, "validatingadmissionpolicies"),
-        renamed(ADMISSION, "validatingadmissionpolicybindings"),
-    ]),
-    dropped(ADMISSION, "v1alpha1", "v1.29".."v1.32").with(&[
-        renamed(ADMISSION, "validatingadmissionpolicies"),
-        renamed(ADMISSION, "validatingadmissionpolicybindings"),
-    ]),
-    dropped(ADMISSION, "v1alpha1", "v1.35".."v1.38").with(&[
-        Moved { version: "v1beta1", ..renamed(ADMISSION, "mutatingadmissionpolicies") },
-        Moved { version: "v1beta1", ..renamed(ADMISSION, "mutatingadmissionpolicybindings") },
-    ]),
-    dropped("apiextensions.k8s.io", "v1beta1", "v1.16".."v1.22").with(&[Moved {
-        allows: definitions::allows,
-        ..reshaped(
-            "apiextensions.k8s.io",
-            "customresourcedefinitions",
-            definitions::to_v1,
-            definitions::from_v1,
-        )
-    }]),
-    dropped("apiregistration.k8s.io", "v1beta1", "v1.19".."v1.22")
-        .with(&[renamed("apiregistration.k8s.io", "apiservices")]),
-    dropped("authentication.k8s.io", "v1beta1", "v1.19".."v1.22")
-        .with(&[renamed("authentication.k8s.io", "tokenreviews")]),
-    dropped("authentication.k8s.io", "v1beta1", "v1.30".."v1.33")
-        .with(&[renamed("authentication.k8s.io", "selfsubjectreviews")]),
-    dropped("authorization.k8s.io", "v1beta1", "v1.19".."v1.22").with(&[
-        review("localsubjectaccessreviews"),
-        renamed("authorization.k8s.io", "selfsubjectaccessreviews"),
-        renamed("authorization.k8s.io", "selfsubjectrulesreviews"),
-        review("subjectaccessreviews"),
-    ]),
-    dropped("certificates.k8s.io", "v1beta1", "v1.19".."v1.22").with(&[Moved {
-        to_current: certificates::to_v1,
-        allows: certificates::allows,
-        ..renamed("certificates.k8s.io", "certificatesigningrequests")
-    }]),
-    dropped("coordination.k8s.io", "v1beta1", "v1.19".."v1.22")
-        .with(&[renamed("coordination.k8s.io", "leases")]),
-    dropped("discovery.k8s.io", "v1beta1", "v1.21".."v1.25").with(&[SLICES]),
-    dropped("events.k8s.io", "v1beta1", "v1.22".."v1.25").with(&[reshaped(
-        "",
-        "events",
-        events::beta_to_core,
-        events::from_core,
-    )]),
-    dropped(FLOWS, "v1beta3", "v1.29".."v1.32").with(&[
-        FLOW_SCHEMAS,
-        Moved {
-            reshaped: false,
-            to_current: priority_levels::v1beta3_to_v1,
-            from_current: priority_levels::v1_to_v1beta3,
-            ..PRIORITY_LEVELS
-        },
-    ]),
-    dropped(FLOWS, "v1beta2", "v1.26".."v1.29").with(&[FLOW_SCHEMAS, PRIORITY_LEVELS]),
-    dropped(FLOWS, "v1beta1", "v1.23".."v1.26").with(&[FLOW_SCHEMAS, PRIORITY_LEVELS]),
-    dropped("node.k8s.io", "v1beta1", "v1.22".."v1.25")
-        .with(&[renamed("node.k8s.io", "runtimeclasses")]),
-    dropped("node.k8s.io", "v1alpha1", "v1.20".."v1.24").with(&[reshaped(
-        "node.k8s.io",
-        "runtimeclasses",
-        runtime_class::to_v1,
-        runtime_class::from_v1,
-    )]),
-    dropped(SCHEDULING, "v1beta1", "v1.14".."v1.22").with(&[PRIORITY_CLASSES]),
-    dropped(SCHEDULING, "v1alpha1", "v1.14".."v1.23").with(&[PRIORITY_CLASSES]),
-    dropped(DEVICES, "v1beta2", "v1.36".."v1.39").with(&[
-        DEVICE_CLASSES,
-        renamed(DEVICES, "resourceclaims"),
-        renamed(DEVICES, "resourceclaimtemplates"),
-        renamed(DEVICES, "resourceslices"),
-    ]),
-    dropped(DEVICES, "v1beta1", "v1.35".."v1.38").with(&[
-        DEVICE_CLASSES,
-        CLAIMS,
-        CLAIM_TEMPLATES,
-        reshaped(DEVICES, "resourceslices", devices::slice_to_v1, devices::slice_from_v1),
-    ]),
-    dropped(DEVICES, "v1alpha3", "v1.34".."v1.37").with(&[
-        DEVICE_CLASSES,
-        CLAIMS,
-        CLAIM_TEMPLATES,
-        reshaped(
-            DEVICES,
-            "resourceslices",
-            devices::alpha_slice_to_v1,
-            devices::alpha_slice_from_v1,
-        ),
-    ]),
-];
+pub(super) const DROPPED_VERSIONS: &[DroppedVersion] =
+    &[
+        dropped_version("apps", "v1beta2", "v1.9".."v1.16").with_kinds(&[
+            with_same_fields("apps", "controllerrevisions"),
+            with_same_fields("apps", "daemonsets"),
+            with_same_fields("apps", "deployments"),
+            with_same_fields("apps", "replicasets"),
+            with_same_fields("apps", "statefulsets"),
+        ]),
+        dropped_version("apps", "v1beta1", "v1.8".."v1.16").with_kinds(&[
+            with_same_fields("apps", "controllerrevisions"),
+            workload_successor("deployments"),
+            workload_successor("statefulsets"),
+        ]),
+        dropped_version("apps", "v1alpha1", "v1.5".."v1.5").with_kinds(&[SuccessorKind {
+            old_names: Some(("PetSet", "petsets", "petset")),
+            ..workload_successor("statefulsets")
+        }]),
+        dropped_version("extensions", "v1beta1", "v1.8".."v1.16").with_kinds(&[
+            workload_successor("daemonsets"),
+            workload_successor("deployments"),
+            workload_successor("replicasets"),
+        ]),
+        dropped_version("extensions", "v1beta1", "v1.9".."v1.16")
+            .with_kinds(&[with_same_fields(NETWORKING, "networkpolicies")]),
+        dropped_version("extensions", "v1beta1", "v1.14".."v1.22").with_kinds(&[INGRESSES]),
+        dropped_version("extensions", "v1beta1", "v1.2".."v1.6")
+            .with_kinds(&[autoscaler_successor(hpa::extensions_to_v2, hpa::v2_to_extensions)]),
+        dropped_version("extensions", "v1beta1", "v1.5".."v1.6").with_kinds(&[
+            with_different_fields("batch", "jobs", jobs::to_batch, jobs::from_batch),
+        ]),
+        dropped_version("autoscaling", "v2beta2", "v1.23".."v1.26").with_kinds(&[SuccessorKind {
+            version: "v2",
+            allows: hpa::is_allowed_in_dropped_versions,
+            ..with_same_fields("autoscaling", "horizontalpodautoscalers")
+        }]),
+        dropped_version("autoscaling", "v2beta1", "v1.22".."v1.25")
+            .with_kinds(&[autoscaler_successor(hpa::v2beta1_to_v2, hpa::v2_to_v2beta1)]),
+        dropped_version("batch", "v1beta1", "v1.21".."v1.25").with_kinds(&[CRON_JOBS]),
+        dropped_version("batch", "v2alpha1", "v1.8".."v1.21").with_kinds(&[
+            CRON_JOBS,
+            SuccessorKind {
+                old_names: Some(("ScheduledJob", "scheduledjobs", "scheduledjob")),
+                ..CRON_JOBS
+            },
+        ]),
+        dropped_version(NETWORKING, "v1beta1", "v1.19".."v1.22")
+            .with_kinds(&[INGRESSES, with_same_fields(NETWORKING, "ingressclasses")]),
+        dropped_version(NETWORKING, "v1beta1", "v1.34".."v1.37").with_kinds(&[
+            with_same_fields(NETWORKING, "ipaddresses"),
+            with_same_fields(NETWORKING, "servicecidrs"),
+        ]),
+        dropped_version("policy", "v1beta1", "v1.21".."v1.25").with_kinds(&[SuccessorKind {
+            to_current: budget::to_v1,
+            from_current: budget::from_v1,
+            ..with_same_fields("policy", "poddisruptionbudgets")
+        }]),
+        dropped_version(RBAC, "v1beta1", "v1.17".."v1.22").with_kinds(&[
+            with_same_fields(RBAC, "clusterrolebindings"),
+            with_same_fields(RBAC, "clusterroles"),
+            with_same_fields(RBAC, "rolebindings"),
+            with_same_fields(RBAC, "roles"),
+        ]),
+        dropped_version(RBAC, "v1alpha1", "v1.17".."v1.23").with_kinds(&[
+            role_binding_successor("clusterrolebindings"),
+            with_same_fields(RBAC, "clusterroles"),
+            role_binding_successor("rolebindings"),
+            with_same_fields(RBAC, "roles"),
+        ]),
+        dropped_version(STORAGE, "v1beta1", "v1.19".."v1.22").with_kinds(&[
+            with_same_fields(STORAGE, "csidrivers"),
+            with_same_fields(STORAGE, "storageclasses"),
+            with_same_fields(STORAGE, "volumeattachments"),
+        ]),
+        dropped_version(STORAGE, "v1beta1", "v1.17".."v1.22")
+            .with_kinds(&[with_same_fields(STORAGE, "csinodes")]),
+        dropped_version(STORAGE, "v1beta1", "v1.24".."v1.27")
+            .with_kinds(&[with_same_fields(STORAGE, "csistoragecapacities")]),
+        dropped_version(STORAGE, "v1beta1", "v1.34".."v1.37")
+            .with_kinds(&[with_same_fields(STORAGE, "volumeattributesclasses")]),
+        dropped_version(STORAGE, "v1alpha1", "v1.21".."v1.24").with_kinds(&[
+            with_same_fields(STORAGE, "csistoragecapacities"),
+            with_same_fields(STORAGE, "volumeattachments"),
+        ]),
+        dropped_version(STORAGE, "v1alpha1", "v1.32".."v1.35")
+            .with_kinds(&[with_same_fields(STORAGE, "volumeattributesclasses")]),
+        dropped_version(ADMISSION, "v1beta1", "v1.16".."v1.22").with_kinds(&[
+            webhook_successor("mutatingwebhookconfigurations"),
+            webhook_successor("validatingwebhookconfigurations"),
+        ]),
+        dropped_version(ADMISSION, "v1beta1", "v1.31".."v1.34").with_kinds(&[
+            with_same_fields(ADMISSION, "validatingadmissionpolicies"),
+            with_same_fields(ADMISSION, "validatingadmissionpolicybindings"),
+        ]),
+        dropped_version(ADMISSION, "v1alpha1", "v1.29".."v1.32").with_kinds(&[
+            with_same_fields(ADMISSION, "validatingadmissionpolicies"),
+            with_same_fields(ADMISSION, "validatingadmissionpolicybindings"),
+        ]),
+        dropped_version(ADMISSION, "v1alpha1", "v1.35".."v1.38").with_kinds(&[
+            SuccessorKind {
+                version: "v1beta1",
+                ..with_same_fields(ADMISSION, "mutatingadmissionpolicies")
+            },
+            SuccessorKind {
+                version: "v1beta1",
+                ..with_same_fields(ADMISSION, "mutatingadmissionpolicybindings")
+            },
+        ]),
+        dropped_version("apiextensions.k8s.io", "v1beta1", "v1.16".."v1.22").with_kinds(&[
+            SuccessorKind {
+                allows: definitions::is_allowed_in_v1beta1,
+                ..with_different_fields(
+                    "apiextensions.k8s.io",
+                    "customresourcedefinitions",
+                    definitions::to_v1,
+                    definitions::from_v1,
+                )
+            },
+        ]),
+        dropped_version("apiregistration.k8s.io", "v1beta1", "v1.19".."v1.22")
+            .with_kinds(&[with_same_fields("apiregistration.k8s.io", "apiservices")]),
+        dropped_version("authentication.k8s.io", "v1beta1", "v1.19".."v1.22")
+            .with_kinds(&[with_same_fields("authentication.k8s.io", "tokenreviews")]),
+        dropped_version("authentication.k8s.io", "v1beta1", "v1.30".."v1.33")
+            .with_kinds(&[with_same_fields("authentication.k8s.io", "selfsubjectreviews")]),
+        dropped_version("authorization.k8s.io", "v1beta1", "v1.19".."v1.22").with_kinds(&[
+            access_review_successor("localsubjectaccessreviews"),
+            with_same_fields("authorization.k8s.io", "selfsubjectaccessreviews"),
+            with_same_fields("authorization.k8s.io", "selfsubjectrulesreviews"),
+            access_review_successor("subjectaccessreviews"),
+        ]),
+        dropped_version("certificates.k8s.io", "v1beta1", "v1.19".."v1.22").with_kinds(&[
+            SuccessorKind {
+                to_current: certificates::to_v1,
+                allows: certificates::is_allowed_in_v1beta1,
+                ..with_same_fields("certificates.k8s.io", "certificatesigningrequests")
+            },
+        ]),
+        dropped_version("coordination.k8s.io", "v1beta1", "v1.19".."v1.22")
+            .with_kinds(&[with_same_fields("coordination.k8s.io", "leases")]),
+        dropped_version("discovery.k8s.io", "v1beta1", "v1.21".."v1.25")
+            .with_kinds(&[ENDPOINT_SLICES]),
+        dropped_version("events.k8s.io", "v1beta1", "v1.22".."v1.25").with_kinds(&[
+            with_different_fields("", "events", events::beta_to_core, events::from_core),
+        ]),
+        dropped_version(FLOW_CONTROL, "v1beta3", "v1.29".."v1.32").with_kinds(&[
+            FLOW_SCHEMAS,
+            SuccessorKind {
+                reshaped: false,
+                to_current: priority_levels::v1beta3_to_v1,
+                from_current: priority_levels::v1_to_v1beta3,
+                ..PRIORITY_LEVELS
+            },
+        ]),
+        dropped_version(FLOW_CONTROL, "v1beta2", "v1.26".."v1.29")
+            .with_kinds(&[FLOW_SCHEMAS, PRIORITY_LEVELS]),
+        dropped_version(FLOW_CONTROL, "v1beta1", "v1.23".."v1.26")
+            .with_kinds(&[FLOW_SCHEMAS, PRIORITY_LEVELS]),
+        dropped_version("node.k8s.io", "v1beta1", "v1.22".."v1.25")
+            .with_kinds(&[with_same_fields("node.k8s.io", "runtimeclasses")]),
+        dropped_version("node.k8s.io", "v1alpha1", "v1.20".."v1.24").with_kinds(&[
+            with_different_fields(
+                "node.k8s.io",
+                "runtimeclasses",
+                runtime_class::to_v1,
+                runtime_class::from_v1,
+            ),
+        ]),
+        dropped_version(SCHEDULING, "v1beta1", "v1.14".."v1.22").with_kinds(&[PRIORITY_CLASSES]),
+        dropped_version(SCHEDULING, "v1alpha1", "v1.14".."v1.23").with_kinds(&[PRIORITY_CLASSES]),
+        dropped_version(DEVICES, "v1beta2", "v1.36".."v1.39").with_kinds(&[
+            DEVICE_CLASSES,
+            with_same_fields(DEVICES, "resourceclaims"),
+            with_same_fields(DEVICES, "resourceclaimtemplates"),
+            with_same_fields(DEVICES, "resourceslices"),
+        ]),
+        dropped_version(DEVICES, "v1beta1", "v1.35".."v1.38").with_kinds(&[
+            DEVICE_CLASSES,
+            CLAIMS,
+            CLAIM_TEMPLATES,
+            with_different_fields(
+                DEVICES,
+                "resourceslices",
+                devices::slice_to_v1,
+                devices::slice_from_v1,
+            ),
+        ]),
+        dropped_version(DEVICES, "v1alpha3", "v1.34".."v1.37").with_kinds(&[
+            DEVICE_CLASSES,
+            CLAIMS,
+            CLAIM_TEMPLATES,
+            with_different_fields(
+                DEVICES,
+                "resourceslices",
+                devices::alpha_slice_to_v1,
+                devices::alpha_slice_from_v1,
+            ),
+        ]),
+    ];

@@ -4,76 +4,99 @@
 //! They have no categories, so that `kubectl get all` shows an object once, and come
 //! last in the catalogue, so that clients prefer the current groups.
 
-use super::dropped::{DROPPED, Dropped, Moved};
+use super::dropped::{DROPPED_VERSIONS, DroppedVersion, SuccessorKind};
 use crate::catalogue::{Legacy, Outline, Resource, Subresource};
 
 /// Entries for the dropped versions of the kinds in `current`. They are made once
 /// and live as long as the program.
-pub(crate) fn entries(current: &[Resource]) -> Vec<Resource> {
-    let moved = DROPPED.iter().flat_map(|old| old.kinds.iter().map(move |kind| (old, kind)));
-    moved
-        .filter_map(|(old, kind)| {
-            let now = current.iter().find(|now| {
-                (now.group, now.version, now.plural) == (kind.group, kind.version, kind.plural)
-            })?;
-            Some(view(old, kind, now))
-        })
-        .collect()
+pub(crate) fn dropped_version_entries(current: &[Resource]) -> Vec<Resource> {
+    let mut entries = Vec::new();
+    for dropped in DROPPED_VERSIONS {
+        for successor in dropped.kinds {
+            let name = (successor.group, successor.version, successor.plural);
+            let found =
+                current.iter().find(|entry| (entry.group, entry.version, entry.plural) == name);
+            if let Some(current_entry) = found {
+                entries.push(entry_for_dropped_kind(dropped, successor, current_entry));
+            }
+        }
+    }
+    entries
 }
 
 /// The outlines of [`entries`].
-pub(crate) fn outlines(current: &[Outline]) -> Vec<Outline> {
-    let all = DROPPED.iter().flat_map(|old| old.kinds.iter().map(move |moved| (old, moved)));
-    Vec::from_iter(all.filter_map(|(old, moved)| {
-        let name = (moved.group, moved.version, moved.plural);
-        let now = current.iter().find(|now| (now.group, now.version, now.plural) == name)?;
-        let (kind, plural, singular) = moved.called.unwrap_or((now.kind, now.plural, now.singular));
-        let to_current = Some(moved.to_current);
-        let allows = Some(moved.allows);
-        let view = Outline { group: old.group, version: old.version, categories: &[], ..*now };
+pub(crate) fn dropped_version_outlines(current: &[Outline]) -> Vec<Outline> {
+    let dropped_kinds = DROPPED_VERSIONS
+        .iter()
+        .flat_map(|dropped| dropped.kinds.iter().map(move |successor| (dropped, successor)));
+    Vec::from_iter(dropped_kinds.filter_map(|(dropped, successor)| {
+        let name = (successor.group, successor.version, successor.plural);
+        let current_outline = current
+            .iter()
+            .find(|outline| (outline.group, outline.version, outline.plural) == name)?;
+        let (kind, plural, singular) = successor.old_names.unwrap_or((
+            current_outline.kind,
+            current_outline.plural,
+            current_outline.singular,
+        ));
+        let to_current = Some(successor.to_current);
+        let allows = Some(successor.allows);
+        let view = Outline {
+            group: dropped.group,
+            version: dropped.version,
+            categories: &[],
+            ..*current_outline
+        };
         Some(Outline { kind, plural, singular, to_current, allows, ..view })
     }))
 }
 
-fn view(old: &Dropped, moved: &Moved, now: &Resource) -> Resource {
-    let (kind, plural, singular) = moved.called.unwrap_or((now.kind, now.plural, now.singular));
+fn entry_for_dropped_kind(
+    dropped: &DroppedVersion,
+    successor: &SuccessorKind,
+    current: &Resource,
+) -> Resource {
+    let (kind, plural, singular) =
+        successor.old_names.unwrap_or((current.kind, current.plural, current.singular));
     let warning = format!(
         "{}/{} {} is deprecated in {}+, unavailable in {}+; use {} {}",
-        old.group,
-        old.version,
+        dropped.group,
+        dropped.version,
         kind,
-        old.deprecated,
-        old.removed,
-        now.api_version(),
-        now.kind,
+        dropped.deprecated,
+        dropped.removed,
+        current.api_version(),
+        current.kind,
     );
-    let subresources: Vec<Subresource> = (now.subresources.iter())
-        .map(|sub| match (sub.group, sub.version) == (now.group, now.version) {
-            true => {
-                let kind = if sub.kind == now.kind { kind } else { sub.kind };
-                Subresource { group: old.group, version: old.version, kind, ..*sub }
-            }
-            false => *sub,
-        })
-        .collect();
+    // Subresources of the current group version move to the dropped group version. Other
+    // subresources, such as `scale`, keep their own group version.
+    let convert_subresource = |subresource: &Subresource| {
+        if (subresource.group, subresource.version) != (current.group, current.version) {
+            return *subresource;
+        }
+        let kind = if subresource.kind == current.kind { kind } else { subresource.kind };
+        Subresource { group: dropped.group, version: dropped.version, kind, ..*subresource }
+    };
+    let subresources: Vec<Subresource> =
+        current.subresources.iter().map(convert_subresource).collect();
     Resource {
-        group: old.group,
-        version: old.version,
+        group: dropped.group,
+        version: dropped.version,
         kind,
         plural,
         singular,
         categories: &[],
         subresources: subresources.leak(),
         legacy: Some(Box::leak(Box::new(Legacy {
-            current: (now.group, now.version, now.plural),
+            current: (current.group, current.version, current.plural),
             own_type: false,
-            reshaped: moved.reshaped,
+            reshaped: successor.reshaped,
             warning: Some(warning.leak()),
-            to_current: moved.to_current,
-            from_current: moved.from_current,
-            allows: moved.allows,
+            to_current: successor.to_current,
+            from_current: successor.from_current,
+            allows: successor.allows,
         }))),
-        ..*now
+        ..*current
     }
 }
 
@@ -81,7 +104,7 @@ fn view(old: &Dropped, moved: &Moved, now: &Resource) -> Resource {
 mod tests {
     use crate::catalogue::{self, Resource, all, find};
 
-    use super::DROPPED;
+    use super::DROPPED_VERSIONS;
 
     /// Kinds of `k8s.io/api` that a current kind replaces, by group version.
     const KINDS: &[(&str, &str, &[&str])] = &[
@@ -190,7 +213,7 @@ mod tests {
 
     #[test]
     fn every_dropped_kind_has_an_entry() {
-        let rows: usize = DROPPED.iter().map(|old| old.kinds.len()).sum();
+        let rows: usize = DROPPED_VERSIONS.iter().map(|old| old.kinds.len()).sum();
         assert_eq!(all().filter(|entry| entry.is_dropped()).count(), rows);
     }
 

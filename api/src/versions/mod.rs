@@ -9,5 +9,5 @@ mod dropped;
 mod legacy;
 mod without_successor;
 
-pub(crate) use legacy::{entries, outlines};
+pub(crate) use legacy::{dropped_version_entries, dropped_version_outlines};
 pub(crate) use without_successor::ENTRIES as KEPT;

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use serde_json::{Map, Value, json};
 
 use crate::catalogue::prepare::{self, Rules};
-use crate::catalogue::typed::{create_meta, update_meta};
+use crate::catalogue::typed::{validate_metadata_only, validate_metadata_update};
 use crate::catalogue::{Behaviour, Part, Resource, shaped};
 use crate::field::FieldError;
 use crate::shape::{Element, Shape, Struct};
@@ -27,7 +27,7 @@ pub(crate) const ENTRIES: &[Resource] = &[
         short_names: &["psp"],
         namespaced: false,
         inert: true,
-        behaviour: &Kept { shape: "policy.v1beta1.PodSecurityPolicy" },
+        behaviour: &StoreOnlyBehaviour { shape: "policy.v1beta1.PodSecurityPolicy" },
         deprecated: Some(
             "policy/v1beta1 PodSecurityPolicy is deprecated in v1.21+, unavailable in v1.25+",
         ),
@@ -40,19 +40,19 @@ pub(crate) const ENTRIES: &[Resource] = &[
         plural: "podpresets",
         singular: "podpreset",
         inert: true,
-        behaviour: &Kept { shape: "settings.v1alpha1.PodPreset" },
+        behaviour: &StoreOnlyBehaviour { shape: "settings.v1alpha1.PodPreset" },
         deprecated: Some("settings.k8s.io/v1alpha1 PodPreset is unavailable in v1.20+"),
         ..Resource::BASE
     },
 ];
 
 /// Behaviour of a kind without a generated type.
-struct Kept {
+struct StoreOnlyBehaviour {
     /// Name of the shape.
     shape: &'static str,
 }
 
-impl Behaviour for Kept {
+impl Behaviour for StoreOnlyBehaviour {
     fn normalize(&self, object: &mut Value) -> Result<Vec<String>, String> {
         let Some(shape) = self.shape() else { return Ok(Vec::new()) };
         shaped::normalize(object, shape)
@@ -73,11 +73,11 @@ impl Behaviour for Kept {
     }
 
     fn validate_create(&self, object: &Value) -> Vec<FieldError> {
-        create_meta(object)
+        validate_metadata_only(object)
     }
 
     fn validate_update(&self, object: &Value, old: &Value, _: Part) -> Vec<FieldError> {
-        update_meta(object, old)
+        validate_metadata_update(object, old)
     }
 
     fn columns(&self) -> Vec<Column> {
@@ -98,8 +98,8 @@ impl Behaviour for Kept {
 
     fn schema(&self) -> Value {
         let Some(shape) = self.shape() else { return json!({"type": "object"}) };
-        let mut definitions = metadata();
-        let mut schema = describe(shape, &mut definitions);
+        let mut definitions = metadata_definitions();
+        let mut schema = schema_of_struct(shape, &mut definitions);
         schema.put(&["title"], json!(shape.full_name()));
         schema.put(&["$defs"], json!(definitions));
         schema
@@ -107,28 +107,30 @@ impl Behaviour for Kept {
 }
 
 /// Schema definitions of metadata, which all kinds of a document share.
-fn metadata() -> BTreeMap<String, Value> {
+fn metadata_definitions() -> BTreeMap<String, Value> {
     skiff_codec::schemas::definitions(["io.k8s.apimachinery.pkg.apis.meta.v1.ObjectMeta"])
         .into_iter()
         .collect()
 }
 
 /// JSON schema of a type. Adds the types that it refers to to the definitions.
-fn describe(shape: &'static Struct, definitions: &mut BTreeMap<String, Value>) -> Value {
+fn schema_of_struct(shape: &'static Struct, definitions: &mut BTreeMap<String, Value>) -> Value {
     let mut properties = Map::new();
     for field in &shape.fields {
-        properties.insert(field.name.to_owned(), of_shape(field.shape(), definitions));
+        properties.insert(field.name.to_owned(), schema_of_shape(field.shape(), definitions));
     }
     let mut schema = json!({"type": "object", "properties": properties});
-    let required: Vec<&str> = shape.fields.iter().filter(|f| f.required).map(|f| f.name).collect();
+    let required: Vec<&str> =
+        shape.fields.iter().filter(|field| field.required).map(|field| field.name).collect();
     if !required.is_empty() {
         schema.put(&["required"], json!(required));
     }
     schema
 }
 
-fn of_shape(shape: Shape, definitions: &mut BTreeMap<String, Value>) -> Value {
-    let of = |element: Element, definitions: &mut _| of_shape(element.shape(), definitions);
+fn schema_of_shape(shape: Shape, definitions: &mut BTreeMap<String, Value>) -> Value {
+    let schema_of_element =
+        |element: Element, definitions: &mut _| schema_of_shape(element.shape(), definitions);
     match shape {
         Shape::String | Shape::Time | Shape::MicroTime | Shape::Quantity => {
             json!({"type": "string"})
@@ -141,16 +143,18 @@ fn of_shape(shape: Shape, definitions: &mut BTreeMap<String, Value>) -> Value {
         Shape::IntOrString => json!({"type": "string", "format": "int-or-string"}),
         // `kubectl explain` fails on a schema that says nothing.
         Shape::Any | Shape::Open(_) => json!({"type": "object"}),
-        Shape::List(element) => json!({"type": "array", "items": of(element, definitions)}),
+        Shape::List(element) => {
+            json!({"type": "array", "items": schema_of_element(element, definitions)})
+        }
         Shape::Map(element) => {
-            json!({"type": "object", "additionalProperties": of(element, definitions)})
+            json!({"type": "object", "additionalProperties": schema_of_element(element, definitions)})
         }
         Shape::Struct(shape) => {
             let name = shape.full_name();
             if !definitions.contains_key(&name) {
                 // First, for types that refer to themselves.
                 definitions.insert(name.clone(), Value::Null);
-                let schema = describe(shape, definitions);
+                let schema = schema_of_struct(shape, definitions);
                 definitions.insert(name.clone(), schema);
             }
             json!({"$ref": format!("#/$defs/{name}")})
@@ -187,19 +191,19 @@ mod tests {
 
     #[test]
     fn references_between_shapes_resolve() {
-        for line in include_str!("../shape/dropped.txt").lines().filter(|l| l.contains('@')) {
+        for line in include_str!("../shape/dropped.txt").lines().filter(|line| line.contains('@')) {
             let name = line.rsplit('@').next().unwrap();
             assert!(Struct::named(name).is_some(), "{line}");
         }
     }
     #[test]
     fn metadata_has_the_same_schema_as_in_other_kinds() {
-        let of = |group, version, plural| {
+        let metadata_schema_of = |group, version, plural| {
             let schema = find(group, version, plural).unwrap().behaviour.schema();
             schema["$defs"]["io.k8s.apimachinery.pkg.apis.meta.v1.ObjectMeta"].clone()
         };
-        let pods = of("", "v1", "pods");
+        let pods = metadata_schema_of("", "v1", "pods");
         assert!(pods["properties"]["name"]["description"].is_string());
-        assert_eq!(of("policy", "v1beta1", "podsecuritypolicies"), pods);
+        assert_eq!(metadata_schema_of("policy", "v1beta1", "podsecuritypolicies"), pods);
     }
 }

@@ -10,11 +10,13 @@ use crate::custom::nested;
 use crate::untyped::{items, text};
 
 /// Warns about formats of strings that validation does not know, and so does not check.
-pub(crate) fn definition(definition: &Value, warnings: &mut Warnings) {
+pub(crate) fn custom_resource_definition(definition: &Value, warnings: &mut Warnings) {
     let versions = items(&definition["spec"]["versions"]).iter();
 
     let mut unknown = BTreeSet::new();
-    for schema in versions.flat_map(|it| nested::schemas(&it["schema"]["openAPIV3Schema"])) {
+    for schema in
+        versions.flat_map(|version| nested::all_schemas(&version["schema"]["openAPIV3Schema"]))
+    {
         let name = text(&schema["format"]);
         if schema["type"] == "string"
             && !matches!(name, "" | "password")

@@ -2,11 +2,11 @@
 
 use serde_json::Value;
 
-use super::{Warnings, address, items};
+use super::{Warnings, address, items_with_paths};
 use crate::untyped::text;
 
 /// Upstream's message about a deprecated node label.
-pub(super) fn renamed(label: &str) -> Option<&'static str> {
+pub(super) fn deprecated_label_warning(label: &str) -> Option<&'static str> {
     Some(match label {
         "beta.kubernetes.io/arch" => r#"deprecated since v1.14; use "kubernetes.io/arch" instead"#,
         "beta.kubernetes.io/os" => r#"deprecated since v1.14; use "kubernetes.io/os" instead"#,
@@ -31,43 +31,52 @@ pub(super) fn renamed(label: &str) -> Option<&'static str> {
 }
 
 /// Warns about deprecated labels in a map of labels.
-pub(super) fn map(warnings: &mut Warnings, path: &str, labels: &Value) {
+pub(super) fn check_label_map(warnings: &mut Warnings, path: &str, labels: &Value) {
     for label in labels.as_object().into_iter().flat_map(|labels| labels.keys()) {
-        if let Some(warning) = renamed(label) {
-            warnings.at(&format!("{path}[{label}]"), warning);
+        if let Some(warning) = deprecated_label_warning(label) {
+            warnings.add_for_field(&format!("{path}[{label}]"), warning);
         }
     }
 }
 
 /// Warns about deprecated labels in a list of expressions.
-pub(super) fn expressions(warnings: &mut Warnings, path: &str, list: &Value) {
-    for (at, expression) in items(list, path) {
+pub(super) fn check_match_expressions(warnings: &mut Warnings, path: &str, list: &Value) {
+    for (expression_path, expression) in items_with_paths(list, path) {
         let label = text(&expression["key"]);
-        if let Some(warning) = renamed(label) {
-            warnings.at(&format!("{at}.key"), &format!("{label} is {warning}"));
+        if let Some(warning) = deprecated_label_warning(label) {
+            warnings
+                .add_for_field(&format!("{expression_path}.key"), &format!("{label} is {warning}"));
         }
     }
 }
 
 /// Warns about the terms of a node selector.
-pub(super) fn terms(warnings: &mut Warnings, path: &str, list: &Value) {
-    for (at, term) in items(list, path) {
-        expressions(warnings, &format!("{at}.matchExpressions"), &term["matchExpressions"]);
+pub(super) fn check_node_selector_terms(warnings: &mut Warnings, path: &str, list: &Value) {
+    for (term_path, term) in items_with_paths(list, path) {
+        check_match_expressions(
+            warnings,
+            &format!("{term_path}.matchExpressions"),
+            &term["matchExpressions"],
+        );
     }
 }
 
 /// Warnings about a RuntimeClass.
 pub fn runtime_class(class: &Value, warnings: &mut Warnings) {
-    map(warnings, "scheduling.nodeSelector", &class["scheduling"]["nodeSelector"]);
+    check_label_map(warnings, "scheduling.nodeSelector", &class["scheduling"]["nodeSelector"]);
 }
 
 /// Warnings about a StorageClass.
 pub fn storage_class(class: &Value, warnings: &mut Warnings) {
-    for (at, topology) in items(&class["allowedTopologies"], "allowedTopologies") {
-        let path = format!("{at}.matchLabelExpressions");
-        for (at, expression) in items(&topology["matchLabelExpressions"], &path) {
-            if let Some(warning) = renamed(text(&expression["key"])) {
-                warnings.at(&format!("{at}.key"), warning);
+    for (topology_path, topology) in
+        items_with_paths(&class["allowedTopologies"], "allowedTopologies")
+    {
+        let path = format!("{topology_path}.matchLabelExpressions");
+        for (expression_path, expression) in
+            items_with_paths(&topology["matchLabelExpressions"], &path)
+        {
+            if let Some(warning) = deprecated_label_warning(text(&expression["key"])) {
+                warnings.add_for_field(&format!("{expression_path}.key"), warning);
             }
         }
     }
@@ -76,20 +85,24 @@ pub fn storage_class(class: &Value, warnings: &mut Warnings) {
 /// Warnings about a CSIStorageCapacity.
 pub fn csi_storage_capacity(capacity: &Value, warnings: &mut Warnings) {
     let topology = &capacity["nodeTopology"];
-    expressions(warnings, "nodeTopology.matchExpressions", &topology["matchExpressions"]);
-    map(warnings, "nodeTopology.matchLabels", &topology["matchLabels"]);
+    check_match_expressions(
+        warnings,
+        "nodeTopology.matchExpressions",
+        &topology["matchExpressions"],
+    );
+    check_label_map(warnings, "nodeTopology.matchLabels", &topology["matchLabels"]);
 }
 
 /// Warnings about a Node.
 pub fn node(node: &Value, warnings: &mut Warnings) {
     if node["spec"].get("configSource").is_some() {
-        warnings.at("spec.configSource", "the feature is removed");
+        warnings.add_for_field("spec.configSource", "the feature is removed");
     }
     if !text(&node["spec"]["externalID"]).is_empty() {
         let warning = "this field is deprecated, and is unused by Kubernetes";
-        warnings.at("spec.externalID", warning);
+        warnings.add_for_field("spec.externalID", warning);
     }
-    for (at, range) in items(&node["spec"]["podCIDRs"], "spec.podCIDRs") {
-        address::range(warnings, &at, text(range));
+    for (cidr_path, cidr) in items_with_paths(&node["spec"]["podCIDRs"], "spec.podCIDRs") {
+        address::check_cidr(warnings, &cidr_path, text(cidr));
     }
 }

@@ -3,24 +3,24 @@
 
 use serde_json::Value;
 
-use super::{Warnings, address, items};
+use super::{Warnings, address, items_with_paths};
 use crate::catalogue;
 use crate::untyped::text;
 
 /// Warnings about a Service.
 pub fn service(service: &Value, warnings: &mut Warnings) {
     let spec = &service["spec"];
-    if annotated(service, "service.kubernetes.io/topology-aware-hints") {
+    if has_annotation(service, "service.kubernetes.io/topology-aware-hints") {
         warnings.add(
             "annotation service.kubernetes.io/topology-aware-hints is deprecated, please use service.kubernetes.io/topology-mode instead"
                 .to_owned(),
         );
     }
-    let external = spec["externalIPs"].as_array().is_some_and(|list| !list.is_empty());
+    let has_external_ips = spec["externalIPs"].as_array().is_some_and(|list| !list.is_empty());
     if text(&spec["type"]) == "ClusterIP" && text(&spec["clusterIP"]) == "None" {
         let ignored = [
             ("spec.loadBalancerIP", !text(&spec["loadBalancerIP"]).is_empty()),
-            ("spec.externalIPs", external),
+            ("spec.externalIPs", has_external_ips),
             ("spec.SessionAffinity", text(&spec["sessionAffinity"]) == "ClientIP"),
         ];
         for (field, given) in ignored {
@@ -29,23 +29,25 @@ pub fn service(service: &Value, warnings: &mut Warnings) {
             }
         }
     }
-    for (path, value) in items(&spec["externalIPs"], "spec.externalIPs") {
-        address::address(warnings, &path, value.as_str().unwrap_or_default());
+    for (path, value) in items_with_paths(&spec["externalIPs"], "spec.externalIPs") {
+        address::check_ip_address(warnings, &path, value.as_str().unwrap_or_default());
     }
-    address::address(warnings, "spec.loadBalancerIP", text(&spec["loadBalancerIP"]));
-    for (path, value) in items(&spec["loadBalancerSourceRanges"], "spec.loadBalancerSourceRanges") {
-        address::range(warnings, &path, value.as_str().unwrap_or_default());
+    address::check_ip_address(warnings, "spec.loadBalancerIP", text(&spec["loadBalancerIP"]));
+    for (path, value) in
+        items_with_paths(&spec["loadBalancerSourceRanges"], "spec.loadBalancerSourceRanges")
+    {
+        address::check_cidr(warnings, &path, value.as_str().unwrap_or_default());
     }
     if spec["trafficDistribution"] == "PreferClose" {
         let warning = r#""PreferClose" is deprecated; use "PreferSameZone""#;
-        warnings.at("spec.trafficDistribution", warning);
+        warnings.add_for_field("spec.trafficDistribution", warning);
     }
-    let by_name = text(&spec["type"]) == "ExternalName";
-    if by_name && external {
+    let is_external_name = text(&spec["type"]) == "ExternalName";
+    if is_external_name && has_external_ips {
         let warning = r#"spec.externalIPs is ignored when spec.type is "ExternalName""#;
         warnings.add(warning.to_owned());
     }
-    if !by_name && !text(&spec["externalName"]).is_empty() {
+    if !is_external_name && !text(&spec["externalName"]).is_empty() {
         let warning = r#"spec.externalName is ignored when spec.type is not "ExternalName""#;
         warnings.add(warning.to_owned());
     }
@@ -56,10 +58,16 @@ pub fn endpoints(endpoints: &Value, warnings: &mut Warnings) {
     if !text(&endpoints["metadata"]["labels"]["endpoints.kubernetes.io/managed-by"]).is_empty() {
         return;
     }
-    for (at, subset) in items(&endpoints["subsets"], "subsets") {
+    for (subset_path, subset) in items_with_paths(&endpoints["subsets"], "subsets") {
         for field in ["addresses", "notReadyAddresses"] {
-            for (at, entry) in items(&subset[field], &format!("{at}.{field}")) {
-                address::address(warnings, &format!("{at}.ip"), text(&entry["ip"]));
+            for (entry_path, entry) in
+                items_with_paths(&subset[field], &format!("{subset_path}.{field}"))
+            {
+                address::check_ip_address(
+                    warnings,
+                    &format!("{entry_path}.ip"),
+                    text(&entry["ip"]),
+                );
             }
         }
     }
@@ -68,16 +76,18 @@ pub fn endpoints(endpoints: &Value, warnings: &mut Warnings) {
 /// Warnings about an EndpointSlice that no controller manages.
 pub fn endpoint_slice(slice: &Value, warnings: &mut Warnings) {
     let labels = &slice["metadata"]["labels"];
-    let by_controller = text(&labels["endpointslice.kubernetes.io/managed-by"]);
+    let managed_by = text(&labels["endpointslice.kubernetes.io/managed-by"]);
     if slice["addressType"] == "FQDN" {
-        return warnings.at("spec.addressType", "FQDN endpoints are deprecated");
+        return warnings.add_for_field("spec.addressType", "FQDN endpoints are deprecated");
     }
-    if by_controller.ends_with(".k8s.io") {
+    if managed_by.ends_with(".k8s.io") {
         return;
     }
-    for (at, endpoint) in items(&slice["endpoints"], "endpoints") {
-        for (at, value) in items(&endpoint["addresses"], &format!("{at}.addresses")) {
-            address::address(warnings, &at, value.as_str().unwrap_or_default());
+    for (endpoint_path, endpoint) in items_with_paths(&slice["endpoints"], "endpoints") {
+        for (address_path, value) in
+            items_with_paths(&endpoint["addresses"], &format!("{endpoint_path}.addresses"))
+        {
+            address::check_ip_address(warnings, &address_path, value.as_str().unwrap_or_default());
         }
     }
 }
@@ -85,7 +95,7 @@ pub fn endpoint_slice(slice: &Value, warnings: &mut Warnings) {
 /// Warnings about an Ingress.
 pub fn ingress(ingress: &Value, warnings: &mut Warnings) {
     const CLASS: &str = "kubernetes.io/ingress.class";
-    if annotated(ingress, CLASS) && ingress["spec"].get("ingressClassName").is_none() {
+    if has_annotation(ingress, CLASS) && ingress["spec"].get("ingressClassName").is_none() {
         warnings.add(format!(
             "annotation {CLASS:?} is deprecated, please use 'spec.ingressClassName' instead"
         ));
@@ -95,12 +105,25 @@ pub fn ingress(ingress: &Value, warnings: &mut Warnings) {
 /// Warnings about a NetworkPolicy.
 pub fn network_policy(policy: &Value, warnings: &mut Warnings) {
     for (direction, peers) in [("ingress", "from"), ("egress", "to")] {
-        for (at, rule) in items(&policy["spec"][direction], &format!("spec.{direction}")) {
-            for (at, peer) in items(&rule[peers], &format!("{at}.{peers}")) {
+        for (rule_path, rule) in
+            items_with_paths(&policy["spec"][direction], &format!("spec.{direction}"))
+        {
+            for (peer_path, peer) in items_with_paths(&rule[peers], &format!("{rule_path}.{peers}"))
+            {
                 let block = &peer["ipBlock"];
-                address::range(warnings, &format!("{at}.ipBlock.cidr"), text(&block["cidr"]));
-                for (at, except) in items(&block["except"], &format!("{at}.ipBlock.except")) {
-                    address::range(warnings, &at, except.as_str().unwrap_or_default());
+                address::check_cidr(
+                    warnings,
+                    &format!("{peer_path}.ipBlock.cidr"),
+                    text(&block["cidr"]),
+                );
+                for (except_path, except) in
+                    items_with_paths(&block["except"], &format!("{peer_path}.ipBlock.except"))
+                {
+                    address::check_cidr(
+                        warnings,
+                        &except_path,
+                        except.as_str().unwrap_or_default(),
+                    );
                 }
             }
         }
@@ -109,11 +132,11 @@ pub fn network_policy(policy: &Value, warnings: &mut Warnings) {
 
 /// Warnings about a ServiceAccount.
 pub fn service_account(account: &Value, warnings: &mut Warnings) {
-    let old = [(
+    let deprecated = [(
         "kubernetes.io/enforce-mountable-secrets",
         "deprecated in v1.32+; prefer separate namespaces to isolate access to mounted secrets",
     )];
-    warnings.annotations("", account, &old);
+    warnings.check_deprecated_annotations("", account, &deprecated);
 }
 
 /// Warnings about an APIService that names a service for a group version of the cluster
@@ -124,15 +147,15 @@ pub fn api_service(service: &Value, warnings: &mut Warnings) {
     let version = text(&spec["version"]);
     let mut served = catalogue::groups().iter();
     let is_served = served.any(|(name, versions)| *name == group && versions.contains(&version));
-    if let Some(behind) = spec.get("service").filter(|service| service.is_object() && is_served) {
+    if let Some(backend) = spec.get("service").filter(|service| service.is_object() && is_served) {
         warnings.add(format!(
             "the cluster serves {group}/{version} itself; requests are not forwarded to the service {}/{}",
-            text(&behind["namespace"]),
-            text(&behind["name"]),
+            text(&backend["namespace"]),
+            text(&backend["name"]),
         ));
     }
 }
 
-fn annotated(object: &Value, key: &str) -> bool {
+fn has_annotation(object: &Value, key: &str) -> bool {
     object["metadata"]["annotations"].get(key).is_some()
 }

@@ -8,14 +8,14 @@
 use serde_json::Value;
 
 use super::Warnings;
-use super::without_effect::find;
+use super::without_effect::for_each_value_at;
 use crate::field::Path;
 use crate::gateway::{self, authority};
 use crate::{mesh, meta, node, volume};
 
 /// The map that a key belongs in.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Place {
+enum KeyLocation {
     Label,
     Annotation,
     /// `tls.options` of a listener.
@@ -23,95 +23,95 @@ enum Place {
 }
 
 /// One of Skiff's keys that has a fixed set of values.
-struct OwnKey {
+struct SkiffKey {
     name: &'static str,
-    place: Place,
+    location: KeyLocation,
     /// The kinds on which Skiff reads the key.
     kinds: &'static [&'static str],
-    accepted: &'static [&'static str],
+    accepted_values: &'static [&'static str],
     /// What happens with any other value.
-    otherwise: &'static str,
+    effect_of_other_values: &'static str,
 }
 
 const TRUE_OR_FALSE: &[&str] = &["true", "false"];
 
-const KEYS: &[OwnKey] = &[
-    OwnKey {
+const SKIFF_KEYS: &[SkiffKey] = &[
+    SkiffKey {
         name: mesh::LABEL,
-        place: Place::Label,
+        location: KeyLocation::Label,
         kinds: &["Namespace", "Pod"],
-        accepted: &[mesh::ENABLED, mesh::DISABLED],
-        otherwise: "it neither adds pods to the mesh nor takes them out",
+        accepted_values: &[mesh::ENABLED, mesh::DISABLED],
+        effect_of_other_values: "it neither adds pods to the mesh nor takes them out",
     },
-    OwnKey {
+    SkiffKey {
         name: gateway::NODE_LABEL,
-        place: Place::Label,
+        location: KeyLocation::Label,
         kinds: &["Node"],
-        accepted: TRUE_OR_FALSE,
-        otherwise: "the gateway may still run on this node",
+        accepted_values: TRUE_OR_FALSE,
+        effect_of_other_values: "the gateway may still run on this node",
     },
-    OwnKey {
+    SkiffKey {
         name: "skiff.dev/tunnel",
-        place: Place::Label,
+        location: KeyLocation::Label,
         kinds: &["Node"],
-        accepted: TRUE_OR_FALSE,
-        otherwise: "it does not send the pod traffic of this node through the tunnel",
+        accepted_values: TRUE_OR_FALSE,
+        effect_of_other_values: "it does not send the pod traffic of this node through the tunnel",
     },
-    OwnKey {
+    SkiffKey {
         name: node::HOLLOW,
-        place: Place::Label,
+        location: KeyLocation::Label,
         kinds: &["Node"],
-        accepted: &["true"],
-        otherwise: "the node counts as hollow until you remove the label",
+        accepted_values: &["true"],
+        effect_of_other_values: "the node counts as hollow until you remove the label",
     },
-    OwnKey {
+    SkiffKey {
         name: "skiff.dev/istio",
-        place: Place::Label,
+        location: KeyLocation::Label,
         kinds: &["CustomResourceDefinition"],
-        accepted: &["translated"],
-        otherwise: "the mesh does not obey the objects of this kind",
+        accepted_values: &["translated"],
+        effect_of_other_values: "the mesh does not obey the objects of this kind",
     },
-    OwnKey {
+    SkiffKey {
         name: gateway::NGINX_DEFAULTS,
-        place: Place::Annotation,
+        location: KeyLocation::Annotation,
         kinds: &["Namespace"],
-        accepted: TRUE_OR_FALSE,
-        otherwise: "it does not turn on the defaults of ingress-nginx",
+        accepted_values: TRUE_OR_FALSE,
+        effect_of_other_values: "it does not turn on the defaults of ingress-nginx",
     },
-    OwnKey {
+    SkiffKey {
         name: "skiff.dev/service-type",
-        place: Place::Annotation,
+        location: KeyLocation::Annotation,
         kinds: &["Gateway", "IngressClass"],
-        accepted: &["NodePort", "ClusterIP", "LoadBalancer"],
-        otherwise: "the gateway cannot create or update its Service",
+        accepted_values: &["NodePort", "ClusterIP", "LoadBalancer"],
+        effect_of_other_values: "the gateway cannot create or update its Service",
     },
-    OwnKey {
+    SkiffKey {
         name: authority::OPTION,
-        place: Place::TlsOption,
+        location: KeyLocation::TlsOption,
         kinds: &["Gateway", "ListenerSet"],
-        accepted: TRUE_OR_FALSE,
-        otherwise: "the listener gets no certificate from the ingress CA",
+        accepted_values: TRUE_OR_FALSE,
+        effect_of_other_values: "the listener gets no certificate from the ingress CA",
     },
-    OwnKey {
+    SkiffKey {
         name: volume::BACKUP,
-        place: Place::Annotation,
+        location: KeyLocation::Annotation,
         kinds: &["PersistentVolumeClaim", "PersistentVolume"],
-        accepted: TRUE_OR_FALSE,
-        otherwise: "it does not leave the volume's files out of backups",
+        accepted_values: TRUE_OR_FALSE,
+        effect_of_other_values: "it does not leave the volume's files out of backups",
     },
-    OwnKey {
+    SkiffKey {
         name: volume::SIZE_ENFORCED,
-        place: Place::Annotation,
+        location: KeyLocation::Annotation,
         kinds: &["PersistentVolume"],
-        accepted: &["true", "pending"],
-        otherwise: "the capacity counts as a limit as long as the annotation exists",
+        accepted_values: &["true", "pending"],
+        effect_of_other_values: "the capacity counts as a limit as long as the annotation exists",
     },
-    OwnKey {
+    SkiffKey {
         name: volume::CREATED,
-        place: Place::Annotation,
+        location: KeyLocation::Annotation,
         kinds: &["PersistentVolume"],
-        accepted: &["true"],
-        otherwise: "the directory counts as created as long as the annotation exists",
+        accepted_values: &["true"],
+        effect_of_other_values: "the directory counts as created as long as the annotation exists",
     },
 ];
 
@@ -128,26 +128,26 @@ const TEMPLATES: &[(&[&str], &str, &str)] = &[
 ];
 
 /// Warns about Skiff's keys in an object, and in the templates that the object contains.
-pub(super) fn warn(kind: &str, object: &Value, warnings: &mut Warnings) {
+pub(super) fn check_skiff_keys(kind: &str, object: &Value, warnings: &mut Warnings) {
     check_object(kind, object, None, warnings);
 }
 
 /// Warns about a custom object, if its kind is one of the Gateway API.
-pub(super) fn custom(object: &Value, warnings: &mut Warnings) {
+pub(super) fn check_custom_resource(object: &Value, warnings: &mut Warnings) {
     if let Some(gvk) = meta::gvk(object)
         && gvk.group == gateway::GROUP
     {
-        warn(gvk.kind, object, warnings);
+        check_skiff_keys(gvk.kind, object, warnings);
     }
 }
 
 /// Checks a whole object, or the template at `path`.
 fn check_object(kind: &str, object: &Value, path: Option<&Path<'_>>, warnings: &mut Warnings) {
-    for key in KEYS.iter().filter(|key| key.kinds.contains(&kind)) {
-        key.check(object, path, warnings);
+    for key in SKIFF_KEYS.iter().filter(|key| key.kinds.contains(&kind)) {
+        key.check_value_and_location(object, path, warnings);
     }
     for (_, field, template_kind) in TEMPLATES.iter().filter(|(kinds, ..)| kinds.contains(&kind)) {
-        find(object, field, path, &mut |template, template_path| {
+        for_each_value_at(object, field, path, &mut |template, template_path| {
             check_object(template_kind, template, Some(template_path), warnings);
             if *template_kind == "Pod" {
                 check_mesh_label(object, template, template_path, warnings);
@@ -167,13 +167,13 @@ fn check_mesh_label(
     if has_label(workload) && !has_label(template) {
         let advice =
             format!("pods do not inherit this label; set it in {template_path}.metadata.labels");
-        warnings.at(&format!("metadata.labels[{}]", mesh::LABEL), &advice);
+        warnings.add_for_field(&format!("metadata.labels[{}]", mesh::LABEL), &advice);
     }
 }
 
-impl Place {
+impl KeyLocation {
     /// The field of the map.
-    fn field(self) -> &'static str {
+    fn field_path(self) -> &'static str {
         match self {
             Self::Label => "metadata.labels",
             Self::Annotation => "metadata.annotations",
@@ -182,50 +182,55 @@ impl Place {
     }
 }
 
-impl OwnKey {
-    fn check(&self, object: &Value, path: Option<&Path<'_>>, warnings: &mut Warnings) {
+impl SkiffKey {
+    fn check_value_and_location(
+        &self,
+        object: &Value,
+        path: Option<&Path<'_>>,
+        warnings: &mut Warnings,
+    ) {
         let name = self.name;
-        let right_field = self.place.field();
+        let right_field = self.location.field_path();
         let mut is_in_right_place = false;
-        find(object, right_field, path, &mut |map, map_path| {
+        for_each_value_at(object, right_field, path, &mut |map, map_path| {
             let Some(value) = map.get(name).and_then(Value::as_str) else { return };
             is_in_right_place = true;
-            if let Some(problem) = self.problem_with(value) {
-                warnings.at(&format!("{map_path}[{name}]"), &problem);
+            if let Some(problem) = self.unknown_value_warning(value) {
+                warnings.add_for_field(&format!("{map_path}[{name}]"), &problem);
             }
         });
         if is_in_right_place {
             return;
         }
 
-        let wrong_place = match self.place {
-            Place::Label | Place::TlsOption => Place::Annotation,
-            Place::Annotation => Place::Label,
+        let wrong_place = match self.location {
+            KeyLocation::Label | KeyLocation::TlsOption => KeyLocation::Annotation,
+            KeyLocation::Annotation => KeyLocation::Label,
         };
-        find(object, wrong_place.field(), path, &mut |map, map_path| {
+        for_each_value_at(object, wrong_place.field_path(), path, &mut |map, map_path| {
             if map.get(name).is_some() {
-                let choices = self.choices();
+                let choices = self.format_accepted_values();
                 let problem =
                     format!("Skiff ignores this key here; set it in {right_field}, to {choices}");
-                warnings.at(&format!("{map_path}[{name}]"), &problem);
+                warnings.add_for_field(&format!("{map_path}[{name}]"), &problem);
             }
         });
     }
 
-    fn problem_with(&self, value: &str) -> Option<String> {
-        if self.accepted.contains(&value) {
+    fn unknown_value_warning(&self, value: &str) -> Option<String> {
+        if self.accepted_values.contains(&value) {
             return None;
         }
-        let outcome = self.otherwise;
+        let outcome = self.effect_of_other_values;
         Some(format!(
             "Skiff does not know the value {value:?}, so {outcome}; use {}",
-            self.choices()
+            self.format_accepted_values()
         ))
     }
 
     /// The accepted values, such as `"true" or "false"`.
-    fn choices(&self) -> String {
-        let quoted = self.accepted.iter().map(|value| format!("{value:?}"));
+    fn format_accepted_values(&self) -> String {
+        let quoted = self.accepted_values.iter().map(|value| format!("{value:?}"));
         Vec::from_iter(quoted).join(" or ")
     }
 }
@@ -239,22 +244,22 @@ mod tests {
 
     fn warnings_about(kind: &str, object: &Value) -> Vec<String> {
         let mut warnings = Warnings::default();
-        warn(kind, object, &mut warnings);
+        check_skiff_keys(kind, object, &mut warnings);
         warnings.0
     }
 
     #[test]
     fn every_key_warns_of_unknown_values_only() {
-        for key in KEYS {
-            let object_with = |value: &str| match key.place {
-                Place::Label => json!({"metadata": {"labels": {key.name: value}}}),
-                Place::Annotation => json!({"metadata": {"annotations": {key.name: value}}}),
-                Place::TlsOption => {
+        for key in SKIFF_KEYS {
+            let object_with = |value: &str| match key.location {
+                KeyLocation::Label => json!({"metadata": {"labels": {key.name: value}}}),
+                KeyLocation::Annotation => json!({"metadata": {"annotations": {key.name: value}}}),
+                KeyLocation::TlsOption => {
                     json!({"spec": {"listeners": [{"tls": {"options": {key.name: value}}}]}})
                 }
             };
             for kind in key.kinds {
-                for value in key.accepted {
+                for value in key.accepted_values {
                     assert_eq!(warnings_about(kind, &object_with(value)), [""; 0]);
                 }
                 for value in ["True", "yes", ""] {

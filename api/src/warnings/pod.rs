@@ -4,8 +4,8 @@ use std::collections::HashSet;
 
 use serde_json::Value;
 
-use super::ports::Ports;
-use super::{Warnings, address, items, labels, storage, virtual_paths};
+use super::ports::SeenPorts;
+use super::{Warnings, address, items_with_paths, labels, storage, virtual_paths};
 use crate::untyped::text;
 use crate::validation::names;
 
@@ -25,79 +25,108 @@ const OLD_ANNOTATIONS: &[(&str, &str)] = &[
     ),
 ];
 
-const SECCOMP: &str = r#"non-functional in v1.27+; use the "seccompProfile" field instead"#;
-const APPARMOR: &str = r#"deprecated since v1.30; use the "appArmorProfile" field instead"#;
+const SECCOMP_ANNOTATION_WARNING: &str =
+    r#"non-functional in v1.27+; use the "seccompProfile" field instead"#;
+const APPARMOR_ANNOTATION_WARNING: &str =
+    r#"deprecated since v1.30; use the "appArmorProfile" field instead"#;
 
 /// Message about a missing selector.
-const NO_SELECTOR: &str = "a null labelSelector results in matching no pod";
+const NO_SELECTOR_WARNING: &str = "a null labelSelector results in matching no pod";
 
 /// Warnings about a Pod.
 pub fn pod(pod: &Value, warnings: &mut Warnings) {
-    let broken = names::dns1123_label(text(&pod["metadata"]["name"]));
-    if !broken.is_empty() {
+    let problems = names::dns1123_label(text(&pod["metadata"]["name"]));
+    if !problems.is_empty() {
         let warning = format!(
             "this is used in the Pod's hostname, which can result in surprising behavior; a DNS label is recommended: [{}]",
-            broken.join(" ")
+            problems.join(" ")
         );
-        warnings.at("metadata.name", &warning);
+        warnings.add_for_field("metadata.name", &warning);
     }
-    pod_or_template(warnings, "", pod);
+    check_pod_or_template(warnings, "", pod);
 }
 
 /// Warns about the metadata and the spec of a pod. `path` is the path of the pod
 /// with a trailing dot.
-pub(super) fn pod_or_template(warnings: &mut Warnings, path: &str, pod: &Value) {
+pub(super) fn check_pod_or_template(warnings: &mut Warnings, path: &str, pod: &Value) {
     let spec = &pod["spec"];
-    let at = format!("{path}spec");
-    placement(warnings, &at, spec);
-    warnings.annotations(path, pod, OLD_ANNOTATIONS);
-    for (at, volume) in items(&spec["volumes"], &format!("{at}.volumes")) {
-        storage::source(warnings, &at, volume);
+    let spec_path = format!("{path}spec");
+    check_scheduling_fields(warnings, &spec_path, spec);
+    warnings.check_deprecated_annotations(path, pod, OLD_ANNOTATIONS);
+    for (volume_path, volume) in items_with_paths(&spec["volumes"], &format!("{spec_path}.volumes"))
+    {
+        storage::check_volume_plugin(warnings, &volume_path, volume);
         if let Some(claim) = volume["ephemeral"].get("volumeClaimTemplate") {
-            let at = format!("{at}.ephemeral.volumeClaimTemplate.spec");
-            storage::claim_spec(warnings, &at, &claim["spec"]);
+            let claim_path = format!("{volume_path}.ephemeral.volumeClaimTemplate.spec");
+            storage::check_claim_spec(warnings, &claim_path, &claim["spec"]);
         }
-        virtual_paths::overlaps(warnings, volume);
+        virtual_paths::check_overlapping_paths(warnings, volume);
     }
-    twice(warnings, &spec["hostAliases"], &format!("{at}.hostAliases"), "ip");
-    twice(warnings, &spec["imagePullSecrets"], &format!("{at}.imagePullSecrets"), "name");
-    for (at, secret) in items(&spec["imagePullSecrets"], &format!("{at}.imagePullSecrets")) {
+    check_duplicate_values(
+        warnings,
+        &spec["hostAliases"],
+        &format!("{spec_path}.hostAliases"),
+        "ip",
+    );
+    check_duplicate_values(
+        warnings,
+        &spec["imagePullSecrets"],
+        &format!("{spec_path}.imagePullSecrets"),
+        "name",
+    );
+    for (secret_path, secret) in
+        items_with_paths(&spec["imagePullSecrets"], &format!("{spec_path}.imagePullSecrets"))
+    {
         if text(&secret["name"]).is_empty() {
-            warnings.at(&format!("{at}.name"), r#"invalid empty name """#);
+            warnings.add_for_field(&format!("{secret_path}.name"), r#"invalid empty name """#);
         }
     }
-    bytes(warnings, &format!("{at}.overhead"), &spec["overhead"]);
-    containers(warnings, path, pod);
+    check_byte_quantities(warnings, &format!("{spec_path}.overhead"), &spec["overhead"]);
+    check_containers(warnings, path, pod);
     if spec["terminationGracePeriodSeconds"].as_i64().is_some_and(|seconds| seconds < 0) {
         let warning = "must be >= 0; negative values are invalid and will be treated as 1";
-        warnings.at(&format!("{at}.terminationGracePeriodSeconds"), warning);
+        warnings.add_for_field(&format!("{spec_path}.terminationGracePeriodSeconds"), warning);
     }
-    let nameservers = format!("{at}.dnsConfig.nameservers");
-    for (at, server) in items(&spec["dnsConfig"]["nameservers"], &nameservers) {
-        address::address(warnings, &at, server.as_str().unwrap_or_default());
+    let nameservers = format!("{spec_path}.dnsConfig.nameservers");
+    for (server_path, server) in items_with_paths(&spec["dnsConfig"]["nameservers"], &nameservers) {
+        address::check_ip_address(warnings, &server_path, server.as_str().unwrap_or_default());
     }
-    for (at, alias) in items(&spec["hostAliases"], &format!("{at}.hostAliases")) {
-        address::address(warnings, &format!("{at}.ip"), text(&alias["ip"]));
+    for (alias_path, alias) in
+        items_with_paths(&spec["hostAliases"], &format!("{spec_path}.hostAliases"))
+    {
+        address::check_ip_address(warnings, &format!("{alias_path}.ip"), text(&alias["ip"]));
     }
 }
 
 /// Warns about deprecated node labels and missing selectors, which match nothing.
-fn placement(warnings: &mut Warnings, at: &str, spec: &Value) {
-    labels::map(warnings, &format!("{at}.nodeSelector"), &spec["nodeSelector"]);
+fn check_scheduling_fields(warnings: &mut Warnings, spec_path: &str, spec: &Value) {
+    labels::check_label_map(warnings, &format!("{spec_path}.nodeSelector"), &spec["nodeSelector"]);
     let affinity = &spec["affinity"];
     let required = "requiredDuringSchedulingIgnoredDuringExecution";
     let preferred = "preferredDuringSchedulingIgnoredDuringExecution";
     if let Some(nodes) = affinity.get("nodeAffinity") {
-        let path = format!("{at}.affinity.nodeAffinity");
+        let path = format!("{spec_path}.affinity.nodeAffinity");
         let terms = format!("{path}.{required}.nodeSelectorTerms");
-        labels::terms(warnings, &terms, &nodes[required]["nodeSelectorTerms"]);
-        for (at, term) in items(&nodes[preferred], &format!("{path}.{preferred}")) {
-            let at = format!("{at}.preference.matchExpressions");
-            labels::expressions(warnings, &at, &term["preference"]["matchExpressions"]);
-            for (at, expression) in items(&term["preference"]["matchExpressions"], &at) {
-                for (at, value) in items(&expression["values"], &format!("{at}.values")) {
-                    for why in names::label_value(text(value)) {
-                        warnings.at(&at, &format!("{} is invalid, {why}", text(value)));
+        labels::check_node_selector_terms(warnings, &terms, &nodes[required]["nodeSelectorTerms"]);
+        for (term_path, term) in items_with_paths(&nodes[preferred], &format!("{path}.{preferred}"))
+        {
+            let expressions_path = format!("{term_path}.preference.matchExpressions");
+            labels::check_match_expressions(
+                warnings,
+                &expressions_path,
+                &term["preference"]["matchExpressions"],
+            );
+            for (expression_path, expression) in
+                items_with_paths(&term["preference"]["matchExpressions"], &expressions_path)
+            {
+                for (value_path, value) in
+                    items_with_paths(&expression["values"], &format!("{expression_path}.values"))
+                {
+                    for problem in names::label_value(text(value)) {
+                        warnings.add_for_field(
+                            &value_path,
+                            &format!("{} is invalid, {problem}", text(value)),
+                        );
                     }
                 }
             }
@@ -105,98 +134,124 @@ fn placement(warnings: &mut Warnings, at: &str, spec: &Value) {
     }
     for kind in ["podAffinity", "podAntiAffinity"] {
         let Some(pods) = affinity.get(kind) else { continue };
-        let path = format!("{at}.affinity.{kind}");
-        for (at, term) in items(&pods[required], &format!("{path}.{required}")) {
-            selector(warnings, &at, term);
+        let path = format!("{spec_path}.affinity.{kind}");
+        for (term_path, term) in items_with_paths(&pods[required], &format!("{path}.{required}")) {
+            check_label_selector_is_set(warnings, &term_path, term);
         }
-        for (at, term) in items(&pods[preferred], &format!("{path}.{preferred}")) {
-            selector(warnings, &format!("{at}.podAffinityTerm"), &term["podAffinityTerm"]);
+        for (term_path, term) in items_with_paths(&pods[preferred], &format!("{path}.{preferred}"))
+        {
+            check_label_selector_is_set(
+                warnings,
+                &format!("{term_path}.podAffinityTerm"),
+                &term["podAffinityTerm"],
+            );
         }
     }
-    let constraints = format!("{at}.topologySpreadConstraints");
-    for (at, constraint) in items(&spec["topologySpreadConstraints"], &constraints) {
+    let constraints = format!("{spec_path}.topologySpreadConstraints");
+    for (constraint_path, constraint) in
+        items_with_paths(&spec["topologySpreadConstraints"], &constraints)
+    {
         let key = text(&constraint["topologyKey"]);
-        if let Some(warning) = labels::renamed(key) {
-            warnings.at(&format!("{at}.topologyKey"), &format!("{key} is {warning}"));
+        if let Some(warning) = labels::deprecated_label_warning(key) {
+            warnings.add_for_field(
+                &format!("{constraint_path}.topologyKey"),
+                &format!("{key} is {warning}"),
+            );
         }
-        selector(warnings, &at, constraint);
+        check_label_selector_is_set(warnings, &constraint_path, constraint);
     }
 }
 
-fn selector(warnings: &mut Warnings, at: &str, term: &Value) {
+fn check_label_selector_is_set(warnings: &mut Warnings, path: &str, term: &Value) {
     if term["labelSelector"].is_null() {
-        warnings.at(&format!("{at}.labelSelector"), NO_SELECTOR);
+        warnings.add_for_field(&format!("{path}.labelSelector"), NO_SELECTOR_WARNING);
     }
 }
 
-fn containers(warnings: &mut Warnings, path: &str, pod: &Value) {
+fn check_containers(warnings: &mut Warnings, path: &str, pod: &Value) {
     let spec = &pod["spec"];
     let annotations = &pod["metadata"]["annotations"];
-    let annotated = |warnings: &mut Warnings, key: &str, warning| {
+    let warn_if_annotated = |warnings: &mut Warnings, key: &str, warning| {
         if annotations.get(key).is_some() {
-            warnings.at(&format!("{path}metadata.annotations[{key}]"), warning);
+            warnings.add_for_field(&format!("{path}metadata.annotations[{key}]"), warning);
         }
     };
-    let has = |of: &Value, profile: &str| of["securityContext"].get(profile).is_some();
-    if !has(spec, "seccompProfile") {
-        annotated(warnings, "seccomp.security.alpha.kubernetes.io/pod", SECCOMP);
+    let has_profile = |pod_or_container: &Value, profile: &str| {
+        pod_or_container["securityContext"].get(profile).is_some()
+    };
+    if !has_profile(spec, "seccompProfile") {
+        warn_if_annotated(
+            warnings,
+            "seccomp.security.alpha.kubernetes.io/pod",
+            SECCOMP_ANNOTATION_WARNING,
+        );
     }
-    let mut ports = Ports::default();
+    let mut ports = SeenPorts::default();
     for list in ["initContainers", "containers", "ephemeralContainers"] {
-        for (at, container) in items(&spec[list], &format!("{path}spec.{list}")) {
+        for (container_path, container) in
+            items_with_paths(&spec[list], &format!("{path}spec.{list}"))
+        {
             if !annotations.is_null() {
                 let name = text(&container["name"]);
-                if !has(container, "seccompProfile") {
+                if !has_profile(container, "seccompProfile") {
                     let key = format!("container.seccomp.security.alpha.kubernetes.io/{name}");
-                    annotated(warnings, &key, SECCOMP);
+                    warn_if_annotated(warnings, &key, SECCOMP_ANNOTATION_WARNING);
                 }
-                if !has(container, "appArmorProfile") && !has(spec, "appArmorProfile") {
+                if !has_profile(container, "appArmorProfile")
+                    && !has_profile(spec, "appArmorProfile")
+                {
                     let key = format!("container.apparmor.security.beta.kubernetes.io/{name}");
-                    annotated(warnings, &key, APPARMOR);
+                    warn_if_annotated(warnings, &key, APPARMOR_ANNOTATION_WARNING);
                 }
             }
             for amounts in ["limits", "requests"] {
-                let at = format!("{at}.resources.{amounts}");
-                bytes(warnings, &at, &container["resources"][amounts]);
+                let amounts_path = format!("{container_path}.resources.{amounts}");
+                check_byte_quantities(warnings, &amounts_path, &container["resources"][amounts]);
             }
-            environment(warnings, &format!("{at}.env"), &container["env"]);
-            ports.add(warnings, &at, container);
+            check_duplicate_env_vars(warnings, &format!("{container_path}.env"), &container["env"]);
+            ports.add_container_ports(warnings, &container_path, container);
         }
     }
 }
 
-fn bytes(warnings: &mut Warnings, path: &str, amounts: &Value) {
+fn check_byte_quantities(warnings: &mut Warnings, path: &str, amounts: &Value) {
     for resource in ["memory", "ephemeral-storage"] {
-        warnings.whole_bytes(path, amounts, resource);
+        warnings.check_whole_bytes(path, amounts, resource);
     }
 }
 
 /// Warns about duplicate variables, unless the later one refers to the earlier.
-fn environment(warnings: &mut Warnings, path: &str, list: &Value) {
+fn check_duplicate_env_vars(warnings: &mut Warnings, path: &str, list: &Value) {
     let mut seen = HashSet::new();
-    for (at, variable) in items(list, path) {
+    for (variable_path, variable) in items_with_paths(list, path) {
         let name = text(&variable["name"]);
         let value = text(&variable["value"]);
         if seen.insert(name) {
             continue;
         }
-        let before = format!("$({name})");
-        if variable.get("valueFrom").is_some() || value == before || !value.contains(&before) {
+        let self_reference = format!("$({name})");
+        if variable.get("valueFrom").is_some()
+            || value == self_reference
+            || !value.contains(&self_reference)
+        {
             let warning = format!(
                 "hides previous definition of {name:?}, which may be dropped when using apply"
             );
-            warnings.at(&at, &warning);
+            warnings.add_for_field(&variable_path, &warning);
         }
     }
 }
 
 /// Warns about items with the same value of a field that should be unique.
-fn twice(warnings: &mut Warnings, list: &Value, path: &str, field: &str) {
+fn check_duplicate_values(warnings: &mut Warnings, list: &Value, path: &str, field: &str) {
     let mut seen = HashSet::new();
-    for (at, item) in items(list, path) {
+    for (item_path, item) in items_with_paths(list, path) {
         let value = text(&item[field]);
         if !seen.insert(value) {
-            warnings.at(&format!("{at}.{field}"), &format!("duplicate {field} {value:?}"));
+            warnings.add_for_field(
+                &format!("{item_path}.{field}"),
+                &format!("duplicate {field} {value:?}"),
+            );
         }
     }
 }

@@ -4,76 +4,86 @@ use std::collections::HashMap;
 
 use serde_json::Value;
 
-use super::{Warnings, items};
+use super::{Warnings, items_with_paths};
 use crate::untyped::text;
 
 /// The ports so far, indexed by the properties that can conflict, so that each
 /// port is looked up and not compared with all earlier ones.
 #[derive(Default)]
-pub(super) struct Ports<'a> {
-    same: HashMap<(Port<'a>, &'a str, i64), String>,
-    any: HashMap<Port<'a>, String>,
-    without_host_port: HashMap<Port<'a>, String>,
-    on_host: HashMap<(Port<'a>, i64, bool), String>,
-    names: HashMap<&'a str, String>,
+pub(super) struct SeenPorts<'a> {
+    by_full_definition: HashMap<(PortAndProtocol<'a>, &'a str, i64), String>,
+    by_container_port: HashMap<PortAndProtocol<'a>, String>,
+    without_host_port: HashMap<PortAndProtocol<'a>, String>,
+    by_host_port: HashMap<(PortAndProtocol<'a>, i64, bool), String>,
+    by_name: HashMap<&'a str, String>,
 }
 
 /// Number and protocol.
-type Port<'a> = (i64, &'a str);
+type PortAndProtocol<'a> = (i64, &'a str);
 
-impl<'a> Ports<'a> {
+impl<'a> SeenPorts<'a> {
     /// Adds a container's ports, and warns about conflicts.
-    pub(super) fn add(&mut self, warnings: &mut Warnings, path: &str, container: &'a Value) {
-        for (at, port) in items(&container["ports"], &format!("{path}.ports")) {
-            self.add_port(warnings, at, port);
+    pub(super) fn add_container_ports(
+        &mut self,
+        warnings: &mut Warnings,
+        path: &str,
+        container: &'a Value,
+    ) {
+        for (port_path, port) in items_with_paths(&container["ports"], &format!("{path}.ports")) {
+            self.add_port(warnings, port_path, port);
         }
     }
 
-    fn add_port(&mut self, warnings: &mut Warnings, at: String, port: &'a Value) {
+    fn add_port(&mut self, warnings: &mut Warnings, port_path: String, port: &'a Value) {
         let number = |field: &str| port[field].as_i64().unwrap_or(0);
         let name = text(&port["name"]);
         let protocol = text(&port["protocol"]);
-        let host = text(&port["hostIP"]);
-        let own = (number("containerPort"), protocol);
+        let host_ip = text(&port["hostIP"]);
+        let container_port = (number("containerPort"), protocol);
         let host_port = number("hostPort");
-        if !host.is_empty() && host_port == 0 {
-            warnings.at(
-                &at,
+        if !host_ip.is_empty() && host_port == 0 {
+            warnings.add_for_field(
+                &port_path,
                 &format!(
-                    "hostIP set without hostPort: {{Name:{name} HostPort:0 ContainerPort:{} Protocol:{protocol} HostIP:{host}}}",
-                    own.0
+                    "hostIP set without hostPort: {{Name:{name} HostPort:0 ContainerPort:{} Protocol:{protocol} HostIP:{host_ip}}}",
+                    container_port.0
                 ),
             );
         }
-        let same = (own, host, host_port);
-        let on_host = |any_host| (own, host_port, any_host);
-        let clash = if let Some(other) = self.same.get(&same) {
+        let full_definition = (container_port, host_ip, host_port);
+        let host_port_key = |host_ip_is_empty| (container_port, host_port, host_ip_is_empty);
+        let conflict = if let Some(other) = self.by_full_definition.get(&full_definition) {
             Some(("duplicate", other))
         } else if host_port == 0 {
-            self.any.get(&own).map(|other| ("overlapping", other))
-        } else if let Some(other) = self.without_host_port.get(&own) {
+            self.by_container_port.get(&container_port).map(|other| ("overlapping", other))
+        } else if let Some(other) = self.without_host_port.get(&container_port) {
             Some(("overlapping", other))
         } else {
-            let other = self.on_host.get(&on_host(!host.is_empty()));
+            let other = self.by_host_port.get(&host_port_key(!host_ip.is_empty()));
             other.map(|other| ("dangerously ambiguous", other))
         };
-        if let Some((how, other)) = clash {
-            warnings.at(&at, &format!("{how} port definition with {other}"));
+        if let Some((conflict_kind, other)) = conflict {
+            warnings.add_for_field(
+                &port_path,
+                &format!("{conflict_kind} port definition with {other}"),
+            );
         }
         if !name.is_empty()
-            && let Some(other) = self.names.get(name)
+            && let Some(other) = self.by_name.get(name)
         {
-            warnings.at(
-                &at,
+            warnings.add_for_field(
+                &port_path,
                 &format!("duplicate port name {name:?} with {other}, services and probes that select ports by name will use {other}"),
             );
         }
-        self.same.entry(same).or_insert_with(|| at.clone());
-        self.any.entry(own).or_insert_with(|| at.clone());
+        self.by_full_definition.entry(full_definition).or_insert_with(|| port_path.clone());
+        self.by_container_port.entry(container_port).or_insert_with(|| port_path.clone());
         if host_port == 0 {
-            self.without_host_port.entry(own).or_insert_with(|| at.clone());
+            self.without_host_port.entry(container_port).or_insert_with(|| port_path.clone());
         }
-        self.on_host.entry(on_host(host.is_empty())).or_insert_with(|| at.clone());
-        self.names.entry(name).or_insert(at);
+        self.by_host_port
+            .entry(host_port_key(host_ip.is_empty()))
+            .or_insert_with(|| port_path.clone());
+        self.by_name.entry(name).or_insert(port_path);
     }
 }

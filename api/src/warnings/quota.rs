@@ -7,15 +7,17 @@ use crate::quantity::Quantity;
 
 /// Warns about a quota for requests that the quota for limits puts out of reach.
 pub(crate) fn resource_quota(quota: &Value, warnings: &mut Warnings) {
-    let hard = |name: String| {
+    let hard_quota = |name: String| {
         let amount: Quantity = quota["spec"]["hard"][&name].as_str()?.parse().ok()?;
         Some((format!("{name} ({amount})"), amount))
     };
     for resource in ["cpu", "memory", "storage", "ephemeral-storage"] {
-        let short = hard(resource.to_owned()).filter(|_| matches!(resource, "cpu" | "memory"));
-        if let Some((requests, wanted)) = hard(format!("requests.{resource}")).or(short)
-            && let Some((limits, allowed)) = hard(format!("limits.{resource}"))
-            && wanted > allowed
+        let without_prefix =
+            hard_quota(resource.to_owned()).filter(|_| matches!(resource, "cpu" | "memory"));
+        if let Some((requests, requests_amount)) =
+            hard_quota(format!("requests.{resource}")).or(without_prefix)
+            && let Some((limits, limits_amount)) = hard_quota(format!("limits.{resource}"))
+            && requests_amount > limits_amount
         {
             warnings.add(format!("ResourceQuota {requests} should be less than {limits}"));
         }

@@ -5,14 +5,14 @@ use serde_json::Value;
 use super::{Warnings, labels};
 use crate::untyped::text;
 
-const CLASS: (&str, &str) = (
+const STORAGE_CLASS_ANNOTATION: (&str, &str) = (
     "volume.beta.kubernetes.io/storage-class",
     r#"deprecated since v1.8; use "storageClassName" attribute instead"#,
 );
 
 /// Volume plug-ins that upstream has deprecated or removed. Their fields have
 /// the same names in pods and in persistent volumes.
-const PLUGINS: &[(&str, &str)] = &[
+const DEPRECATED_PLUGINS: &[(&str, &str)] = &[
     ("cephfs", "deprecated in v1.28, non-functional in v1.31+"),
     ("flocker", "deprecated in v1.22, non-functional in v1.25+"),
     ("gitRepo", "deprecated in v1.11, and disabled by default in v1.33+"),
@@ -25,13 +25,13 @@ const PLUGINS: &[(&str, &str)] = &[
 ];
 
 /// Warns about a volume source with such a plug-in.
-pub(super) fn source(warnings: &mut Warnings, path: &str, volume: &Value) {
-    for (plugin, warning) in PLUGINS {
+pub(super) fn check_volume_plugin(warnings: &mut Warnings, path: &str, volume: &Value) {
+    for (plugin, warning) in DEPRECATED_PLUGINS {
         // Upstream spells one name differently, and omits two for PersistentVolumes.
         let is_omitted = path == "spec" && matches!(*plugin, "flocker" | "quobyte");
         if volume.get(plugin).is_some() && !is_omitted {
             let plugin = plugin.replace("storageos", "storageOS");
-            warnings.at(&format!("{path}.{plugin}"), warning);
+            warnings.add_for_field(&format!("{path}.{plugin}"), warning);
         }
     }
 }
@@ -42,30 +42,34 @@ pub fn persistent_volume(volume: &Value, warnings: &mut Warnings) {
         "volume.beta.kubernetes.io/mount-options",
         r#"deprecated since v1.31; use "mountOptions" attribute instead"#,
     );
-    warnings.annotations("", volume, &[CLASS, mount_options]);
+    warnings.check_deprecated_annotations("", volume, &[STORAGE_CLASS_ANNOTATION, mount_options]);
     let spec = &volume["spec"];
     if text(&spec["persistentVolumeReclaimPolicy"]) == "Recycle" {
-        warnings.at(
+        warnings.add_for_field(
             "spec.persistentVolumeReclaimPolicy",
             "The Recycle reclaim policy is deprecated. Instead, the recommended approach is to use dynamic provisioning.",
         );
     }
     let path = "spec.nodeAffinity.required.nodeSelectorTerms";
-    labels::terms(warnings, path, &spec["nodeAffinity"]["required"]["nodeSelectorTerms"]);
-    source(warnings, "spec", spec);
+    labels::check_node_selector_terms(
+        warnings,
+        path,
+        &spec["nodeAffinity"]["required"]["nodeSelectorTerms"],
+    );
+    check_volume_plugin(warnings, "spec", spec);
 }
 
 /// Warnings about a PersistentVolumeClaim.
 pub fn persistent_volume_claim(claim: &Value, warnings: &mut Warnings) {
-    warnings.annotations("", claim, &[CLASS]);
-    claim_spec(warnings, "spec", &claim["spec"]);
+    warnings.check_deprecated_annotations("", claim, &[STORAGE_CLASS_ANNOTATION]);
+    check_claim_spec(warnings, "spec", &claim["spec"]);
 }
 
 /// Warns about the spec of a claim.
-pub(super) fn claim_spec(warnings: &mut Warnings, path: &str, spec: &Value) {
+pub(super) fn check_claim_spec(warnings: &mut Warnings, path: &str, spec: &Value) {
     for amounts in ["requests", "limits"] {
         let path = format!("{path}.resources.{amounts}");
-        warnings.whole_bytes(&path, &spec["resources"][amounts], "storage");
+        warnings.check_whole_bytes(&path, &spec["resources"][amounts], "storage");
     }
 }
 

@@ -209,5 +209,5 @@ fn ports_and_paths_are_checked_in_linear_time() {
     let same: Vec<_> = (0..1000).map(|_| json!({"name": "A", "value": ""})).collect();
     let object =
         json!({"metadata": {"name": "p"}, "spec": {"containers": [{"name": "c", "env": same}]}});
-    assert_eq!(Warnings::about(&object, pod).len(), MOST);
+    assert_eq!(Warnings::about(&object, pod).len(), MAX_WARNINGS);
 }

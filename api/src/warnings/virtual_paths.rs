@@ -6,60 +6,60 @@ use std::ops::Bound;
 
 use serde_json::Value;
 
-use super::{Warnings, items};
+use super::{Warnings, items_with_paths};
 use crate::untyped::text;
 
 /// Warns about conflicting files of a volume.
-pub(super) fn overlaps(warnings: &mut Warnings, volume: &Value) {
+pub(super) fn check_overlapping_paths(warnings: &mut Warnings, volume: &Value) {
     let name = text(&volume["name"]);
-    for (kind, called) in
+    for (kind, display_name) in
         [("configMap", "ConfigMap"), ("secret", "Secret"), ("downwardAPI", "DownwardAPI")]
     {
         let source = &volume[kind];
-        let description = match text(&source[if kind == "secret" { "secretName" } else { "name" }])
-        {
-            "" => called.to_owned(),
-            named => format!("{called} {named:?}"),
+        let name_field = if kind == "secret" { "secretName" } else { "name" };
+        let description = match text(&source[name_field]) {
+            "" => display_name.to_owned(),
+            source_name => format!("{display_name} {source_name:?}"),
         };
-        let mut files = Files::default();
-        for (_, item) in items(&source["items"], "") {
-            files.add(warnings, name, &description, text(&item["path"]), "");
+        let mut files = SeenFiles::default();
+        for (_, item) in items_with_paths(&source["items"], "") {
+            files.add_file(warnings, name, &description, text(&item["path"]), "");
         }
     }
-    let mut files = Files::default();
-    for (_, source) in items(&volume["projected"]["sources"], "") {
+    let mut files = SeenFiles::default();
+    for (_, source) in items_with_paths(&volume["projected"]["sources"], "") {
         let Some((kind, source)) = source.as_object().and_then(|source| source.iter().next())
         else {
             warnings.add(format!("volume {name:?} (Projected) has no sources provided"));
             continue;
         };
-        let called = match kind.as_str() {
+        let description = match kind.as_str() {
             "configMap" => format!("ConfigMap {:?}", text(&source["name"])),
             "secret" => format!("Secret {:?}", text(&source["name"])),
             "downwardAPI" => "DownwardAPI".to_owned(),
             "serviceAccountToken" => "ServiceAccountToken".to_owned(),
             "clusterTrustBundle" => {
-                let signer = Some(text(&source["name"])).filter(|name| !name.is_empty());
-                let named = signer.unwrap_or_else(|| text(&source["signerName"]));
-                format!("ClusterTrustBundle {named:?}")
+                let name_if_set = Some(text(&source["name"])).filter(|name| !name.is_empty());
+                let bundle_name = name_if_set.unwrap_or_else(|| text(&source["signerName"]));
+                format!("ClusterTrustBundle {bundle_name:?}")
             }
             _ => continue,
         };
-        for (_, item) in items(&source["items"], "") {
-            files.add(warnings, name, "Projected", text(&item["path"]), &called);
+        for (_, item) in items_with_paths(&source["items"], "") {
+            files.add_file(warnings, name, "Projected", text(&item["path"]), &description);
         }
-        files.add(warnings, name, "Projected", text(&source["path"]), &called);
+        files.add_file(warnings, name, "Projected", text(&source["path"]), &description);
     }
 }
 
 /// The paths so far with the source of each. They are sorted, so that paths below
 /// another one are found without a scan.
 #[derive(Default)]
-struct Files<'a>(BTreeMap<&'a str, String>);
+struct SeenFiles<'a>(BTreeMap<&'a str, String>);
 
-impl<'a> Files<'a> {
+impl<'a> SeenFiles<'a> {
     /// Adds a file, and warns about the first conflict.
-    fn add(
+    fn add_file(
         &mut self,
         warnings: &mut Warnings,
         volume: &str,
@@ -71,24 +71,29 @@ impl<'a> Files<'a> {
         if path.is_empty() {
             return;
         }
-        if let Some((other, from)) = self.meets(path) {
-            let body = format!("{} with {}", shown(path, source), shown(other, from));
+        if let Some((other, other_source)) = self.find_conflicting_path(path) {
+            let body = format!(
+                "{} with {}",
+                format_path_with_source(path, source),
+                format_path_with_source(other, other_source)
+            );
             warnings.add(format!("volume {volume:?} ({kind}): overlapping paths: {body}"));
         }
         self.0.entry(path).or_insert_with(|| source.to_owned());
     }
 
-    fn meets(&self, path: &str) -> Option<(&str, &str)> {
-        let above = path.match_indices('/').map(|(at, _)| &path[..at]).chain([path]);
-        let above = above.filter_map(|path| self.0.get_key_value(path)).next();
+    fn find_conflicting_path(&self, path: &str) -> Option<(&str, &str)> {
+        let path_and_parents =
+            path.match_indices('/').map(|(index, _)| &path[..index]).chain([path]);
+        let above = path_and_parents.filter_map(|path| self.0.get_key_value(path)).next();
         let directory = format!("{path}/");
-        let mut rest =
+        let mut later_paths =
             self.0.range::<str, _>((Bound::Included(directory.as_str()), Bound::Unbounded));
-        let below = rest.next().filter(|(other, _)| other.starts_with(&directory));
+        let below = later_paths.next().filter(|(other, _)| other.starts_with(&directory));
         above.or(below).map(|(path, source)| (*path, source.as_str()))
     }
 }
 
-fn shown(path: &str, source: &str) -> String {
+fn format_path_with_source(path: &str, source: &str) -> String {
     if source.is_empty() { format!("{path:?}") } else { format!("{path:?} ({source})") }
 }

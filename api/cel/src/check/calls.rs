@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
-use super::{Checked, Checker, checked, sized};
+use super::{CheckedExpr, TypeChecker, computed_expr, expr_with_estimated_size};
 use crate::ast::Expr;
-use crate::estimate::{CallEstimate, Operand, Range, SELECT};
+use crate::estimate::{CallEstimate, Operand, Range, SELECT_COST};
 use crate::functions::Function;
 use crate::pattern::Pattern;
-use crate::program::{Index, Node};
+use crate::program::{IndexAccess, Node};
 use crate::run::Run;
 use crate::types::Type;
 use crate::value::Constant;
@@ -16,98 +16,115 @@ use crate::value::Constant;
 const CONVERSIONS: [&str; 8] =
     ["bool", "bytes", "double", "duration", "int", "string", "timestamp", "uint"];
 
-impl Checker<'_> {
-    pub(super) fn call(
+impl TypeChecker<'_> {
+    pub(super) fn check_call(
         &mut self,
         expr: &Expr<'_>,
         function: &str,
         target: Option<&Expr<'_>>,
         args: &[Expr<'_>],
-    ) -> Checked {
-        if let Some(expanded) = self.expand(expr, function, target, args) {
+    ) -> CheckedExpr {
+        if let Some(expanded) = self.check_if_macro(expr, function, target, args) {
             return expanded;
         }
         match (function, args) {
-            ("_?_:_", [condition, yes, no]) => {
-                return self.conditional(expr.at, condition, yes, no);
+            ("_?_:_", [condition, if_true, if_false]) => {
+                return self.check_conditional(expr.offset, condition, if_true, if_false);
             }
-            ("_[_]", [operand, key]) => return self.index(expr.at, operand, key, false),
-            ("_[?_]", [operand, key]) => return self.index(expr.at, operand, key, true),
+            ("_[_]", [operand, key]) => {
+                return self.check_index_access(expr.offset, operand, key, false);
+            }
+            ("_[?_]", [operand, key]) => {
+                return self.check_index_access(expr.offset, operand, key, true);
+            }
             _ => {}
         }
         // `sets.contains(a, b)` looks like a method of `sets`.
         if let Some(target) = target
-            && !self.is_local(target)
+            && !self.starts_with_macro_variable(target)
             && let Some(namespace) = target.qualified_name()
         {
             let name = format!("{namespace}.{function}");
-            if self.env.functions(&name).next().is_some() {
-                return self.resolve(expr.at, &name, false, args.iter());
+            if self.env.functions_named(&name).next().is_some() {
+                return self.resolve_overloads(expr.offset, &name, false, args.iter());
             }
         }
         if let (Some(target), [other], "or" | "orValue") = (target, args, function) {
-            return self.optional_or(expr.at, target, other, function == "orValue");
+            return self.check_optional_or(expr.offset, target, other, function == "orValue");
         }
-        self.resolve(expr.at, function, target.is_some(), target.into_iter().chain(args))
+        self.resolve_overloads(
+            expr.offset,
+            function,
+            target.is_some(),
+            target.into_iter().chain(args),
+        )
     }
 
     /// Finds the functions that take these arguments.
-    fn resolve<'x, 's: 'x>(
+    fn resolve_overloads<'x, 's: 'x>(
         &mut self,
-        at: usize,
+        offset: usize,
         name: &str,
-        method: bool,
+        is_method: bool,
         args: impl Iterator<Item = &'x Expr<'s>>,
-    ) -> Checked {
+    ) -> CheckedExpr {
         let mut nodes = Vec::new();
         let mut operands = Vec::new();
-        let mut places = Vec::new();
-        let mixed_around = self.mixes_types;
-        self.mixes_types |= name == "format";
+        let mut argument_offsets = Vec::new();
+        let allowed_mixed_types_before = self.allows_mixed_types;
+        self.allows_mixed_types |= name == "format";
         for arg in args {
-            let arg_at = arg.at;
-            let arg = self.check(arg);
+            let arg_offset = arg.offset;
+            let arg = self.check_expr(arg);
             nodes.push(arg.node);
             operands.push(arg.operand);
-            places.push(arg_at);
+            argument_offsets.push(arg_offset);
         }
-        self.mixes_types = mixed_around;
-        let mut found: Vec<&'static Function> = Vec::new();
-        let mut result: Option<Type> = None;
+        self.allows_mixed_types = allowed_mixed_types_before;
+        let mut candidates: Vec<&'static Function> = Vec::new();
+        let mut result_type: Option<Type> = None;
         let mut estimate: Option<CallEstimate> = None;
-        let mut known = false;
-        for function in self.env.functions(name) {
-            known = true;
+        let mut is_declared = false;
+        for function in self.env.functions_named(name) {
+            is_declared = true;
             for overload in function.overloads {
-                let Some(ty) = overload.accept(method, operands.iter().map(|arg| &arg.ty)) else {
+                let Some(ty) = overload
+                    .result_type_for_arguments(is_method, operands.iter().map(|arg| &arg.ty))
+                else {
                     continue;
                 };
-                if found.last().is_none_or(|last| !std::ptr::eq(*last, function)) {
-                    found.push(function);
+                if candidates.last().is_none_or(|last| !std::ptr::eq(*last, function)) {
+                    candidates.push(function);
                 }
-                result = Some(match result {
+                result_type = Some(match result_type {
                     // Which one it is turns out at run time.
                     Some(other) if other.to_string() != ty.to_string() => Type::Dyn,
                     _ => ty,
                 });
                 let next = (overload.estimate)(&operands);
                 estimate = Some(match estimate {
-                    Some(other) => other.or(next),
+                    Some(other) => other.union_with(next),
                     None => next,
                 });
             }
         }
-        let (Some(ty), Some(estimate)) = (result, estimate) else {
-            return self.no_overload(at, name, method, known, &operands);
+        let Some((ty, estimate)) = result_type.zip(estimate) else {
+            return self.report_no_matching_overload(
+                offset,
+                name,
+                is_method,
+                is_declared,
+                &operands,
+            );
         };
         let cost = operands.iter().fold(estimate.cost, |sum, arg| sum.plus(arg.cost));
-        let literal = self.literal_arguments(name, &mut nodes, &places);
-        let node = match (literal, &found[..]) {
+        let precomputed = self.precompute_literal_arguments(name, &mut nodes, &argument_offsets);
+        let node = match (precomputed, &candidates[..]) {
             (Some(constant), _) => Node::Constant(constant),
             (None, [function]) => Node::Call(function, nodes.into()),
-            _ => Node::Dispatch(found.into(), nodes.into()),
+            _ => Node::Dispatch(candidates.into(), nodes.into()),
         };
-        let mut call = checked(node, ty, cost);
+        let mut call = computed_expr(node, ty, cost);
         call.operand.size = estimate.size.or(call.operand.size);
         if name == "dyn" {
             call.operand.size = operands[0].size;
@@ -115,41 +132,50 @@ impl Checker<'_> {
         call
     }
 
-    fn no_overload(
+    fn report_no_matching_overload(
         &mut self,
-        at: usize,
+        offset: usize,
         name: &str,
-        method: bool,
-        known: bool,
+        is_method: bool,
+        is_declared: bool,
         args: &[Operand],
-    ) -> Checked {
-        if !known {
-            return self.fail(at, format!("undeclared reference to '{name}' (in container '')"));
+    ) -> CheckedExpr {
+        if !is_declared {
+            return self.report_error(
+                offset,
+                format!("undeclared reference to '{name}' (in container '')"),
+            );
         }
         let types: Vec<String> = args.iter().map(|arg| arg.ty.to_string()).collect();
-        let types = match (method, &types[..]) {
+        let types = match (is_method, &types[..]) {
             (true, [receiver, args @ ..]) => format!("{receiver}.({})", args.join(", ")),
             _ => format!("({})", types.join(", ")),
         };
-        self.fail(at, format!("found no matching overload for '{name}' applied to '{types}'"))
+        self.report_error(
+            offset,
+            format!("found no matching overload for '{name}' applied to '{types}'"),
+        )
     }
 
     /// Checks a literal regular expression, and computes conversions of literals. Their
     /// mistakes are found here, not when an object arrives.
-    fn literal_arguments(
+    fn precompute_literal_arguments(
         &mut self,
         name: &str,
         nodes: &mut [Node],
-        places: &[usize],
+        argument_offsets: &[usize],
     ) -> Option<Constant> {
         if matches!(name, "matches" | "find" | "findAll")
             && let [_, pattern @ Node::Constant(Constant::Text(_)), ..] = nodes
             && let Node::Constant(Constant::Text(source)) = &*pattern
         {
-            match Pattern::parsed(source) {
-                Ok(compiled) => *pattern = Node::Constant(Constant::Pattern(Arc::new(compiled))),
+            match Pattern::parse_without_compiling(source) {
+                Ok(parsed) => *pattern = Node::Constant(Constant::Pattern(Arc::new(parsed))),
                 Err(err) => {
-                    self.fail(places[1], format!("invalid {name} argument: {err}"));
+                    self.report_error(
+                        argument_offsets[1],
+                        format!("invalid {name} argument: {err}"),
+                    );
                 }
             }
             return None;
@@ -158,52 +184,59 @@ impl Checker<'_> {
         if !CONVERSIONS.contains(&name) {
             return None;
         }
-        let function = self.env.functions(name).next()?;
+        let function = self.env.functions_named(name).next()?;
         // Long texts are converted when the expression runs, at its cost.
-        match (function.body)(&mut Run::new(1_000), &[constant.value()]) {
-            Ok(value) => Constant::of(&value),
+        match (function.body)(&mut Run::new(1_000), &[constant.as_value()]) {
+            Ok(value) => Constant::from_value(&value),
             Err(err) if matches!(name, "duration" | "timestamp") && !err.is_limit() => {
-                self.fail(places[0], format!("invalid {name} argument"));
+                self.report_error(argument_offsets[0], format!("invalid {name} argument"));
                 None
             }
             Err(_) => None,
         }
     }
 
-    fn conditional(
+    fn check_conditional(
         &mut self,
-        at: usize,
+        offset: usize,
         condition: &Expr<'_>,
-        yes: &Expr<'_>,
-        no: &Expr<'_>,
-    ) -> Checked {
-        let condition = self.check(condition);
-        let yes = self.check(yes);
-        let no = self.check(no);
-        let a = &yes.operand.ty;
-        let b = &no.operand.ty;
-        if !Type::Bool.accepts(&condition.operand.ty) || !a.accepts(b) {
-            let operands = [condition.operand, yes.operand, no.operand];
-            return self.no_overload(at, "_?_:_", false, true, &operands);
+        if_true: &Expr<'_>,
+        if_false: &Expr<'_>,
+    ) -> CheckedExpr {
+        let condition = self.check_expr(condition);
+        let if_true = self.check_expr(if_true);
+        let if_false = self.check_expr(if_false);
+        let true_type = &if_true.operand.ty;
+        let false_type = &if_false.operand.ty;
+        if !Type::Bool.accepts(&condition.operand.ty) || !true_type.accepts(false_type) {
+            let operands = [condition.operand, if_true.operand, if_false.operand];
+            return self.report_no_matching_overload(offset, "_?_:_", false, true, &operands);
         }
-        let ty = match (a, b) {
+        let ty = match (true_type, false_type) {
             (Type::Dyn, _) | (_, Type::Dyn) => Type::Dyn,
             (Type::Null, other) => other.clone(),
             // An empty list has the type of the other one.
             (Type::List(item), other) if matches!(**item, Type::Dyn) => other.clone(),
-            (known, _) => known.clone(),
+            (ty, _) => ty.clone(),
         };
-        let cost = condition.operand.cost.plus(yes.operand.cost.or(no.operand.cost));
-        let size = yes.operand.size().or(no.operand.size());
-        let nodes = [condition.node, yes.node, no.node];
-        let mut result = checked(Node::If(Box::new(nodes)), ty, cost);
+        let cost =
+            condition.operand.cost.plus(if_true.operand.cost.union_with(if_false.operand.cost));
+        let size = if_true.operand.estimated_size().union_with(if_false.operand.estimated_size());
+        let nodes = [condition.node, if_true.node, if_false.node];
+        let mut result = computed_expr(Node::If(Box::new(nodes)), ty, cost);
         result.operand.size = Some(size);
         result
     }
 
-    fn index(&mut self, at: usize, operand: &Expr<'_>, key: &Expr<'_>, optional: bool) -> Checked {
-        let operand = self.check(operand);
-        let key = self.check(key);
+    fn check_index_access(
+        &mut self,
+        offset: usize,
+        operand: &Expr<'_>,
+        key: &Expr<'_>,
+        optional: bool,
+    ) -> CheckedExpr {
+        let operand = self.check_expr(operand);
+        let key = self.check_expr(key);
         let (ty, through_optional) = match &operand.operand.ty {
             Type::Optional(inner) => (&**inner, true),
             ty => (ty, false),
@@ -216,41 +249,59 @@ impl Checker<'_> {
         };
         let Some(element) = element else {
             let name = if optional { "_[?_]" } else { "_[_]" };
-            return self.no_overload(at, name, false, true, &[operand.operand, key.operand]);
+            return self.report_no_matching_overload(
+                offset,
+                name,
+                false,
+                true,
+                &[operand.operand, key.operand],
+            );
         };
         let ty = if optional || through_optional { Type::optional(element) } else { element };
-        let cost = operand.operand.cost.plus(key.operand.cost).plus(Range::of(SELECT));
+        let cost = operand.operand.cost.plus(key.operand.cost).plus(Range::exactly(SELECT_COST));
         let decl = operand.operand.decl.as_ref().and_then(|decl| decl.element().cloned());
-        let node = Index { operand: operand.node, key: key.node, optional };
-        sized(Node::Index(Box::new(node)), ty, cost, decl)
+        let node = IndexAccess { operand: operand.node, key: key.node, optional };
+        expr_with_estimated_size(Node::Index(Box::new(node)), ty, cost, decl)
     }
 
-    fn optional_or(
+    fn check_optional_or(
         &mut self,
-        at: usize,
+        offset: usize,
         target: &Expr<'_>,
         other: &Expr<'_>,
         unwrap: bool,
-    ) -> Checked {
-        let target = self.check(target);
-        let other = self.check(other);
+    ) -> CheckedExpr {
+        let target = self.check_expr(target);
+        let other = self.check_expr(other);
         let inner = match &target.operand.ty {
             Type::Optional(inner) => (**inner).clone(),
             Type::Dyn => Type::Dyn,
             _ => {
                 let name = if unwrap { "orValue" } else { "or" };
-                return self.no_overload(at, name, true, true, &[target.operand, other.operand]);
+                return self.report_no_matching_overload(
+                    offset,
+                    name,
+                    true,
+                    true,
+                    &[target.operand, other.operand],
+                );
             }
         };
         let wanted = if unwrap { inner.clone() } else { Type::optional(inner.clone()) };
         if !wanted.accepts(&other.operand.ty) {
             let name = if unwrap { "orValue" } else { "or" };
-            return self.no_overload(at, name, true, true, &[target.operand, other.operand]);
+            return self.report_no_matching_overload(
+                offset,
+                name,
+                true,
+                true,
+                &[target.operand, other.operand],
+            );
         }
         // `optional.none()` takes the type of what replaces it.
         let ty = if matches!(inner, Type::Dyn) { other.operand.ty.clone() } else { wanted };
-        let cost = target.operand.cost.plus(other.operand.cost).plus(Range::of(1));
+        let cost = target.operand.cost.plus(other.operand.cost).plus(Range::exactly(1));
         let operands = Box::new([target.node, other.node]);
-        checked(Node::OptionalOr { operands, unwrap }, ty, cost)
+        computed_expr(Node::OptionalOr { operands, unwrap }, ty, cost)
     }
 }

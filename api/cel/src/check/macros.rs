@@ -3,46 +3,48 @@
 //! Upstream expands them to loops over an accumulator. Their cost estimates follow that
 //! expansion: reading the accumulator costs 1, as does each operator on it.
 
-use super::{Checked, Checker, Local, checked};
-use crate::ast::{Expr, Kind};
-use crate::estimate::{LIST, MAP, Operand, Range, SELECT, compare_pairs};
-use crate::program::{Fold, FoldKind, Node, OptionalMap, Select};
-use crate::types::{DeclKind, KEY, Type};
+use super::{CheckedExpr, MacroVariable, TypeChecker, computed_expr};
+use crate::ast::{Expr, ExprKind};
+use crate::estimate::{
+    LIST_COST, MAP_COST, Operand, Range, SELECT_COST, estimate_pairwise_comparison,
+};
+use crate::program::{FieldSelection, LoopKind, LoopMacro, Node, OptionalMapMacro};
+use crate::types::{DeclKind, MAP_KEY_DECL, Type};
 
-impl Checker<'_> {
+impl TypeChecker<'_> {
     /// Checks a macro; `None` if this is a call of a function.
-    pub(super) fn expand(
+    pub(super) fn check_if_macro(
         &mut self,
         expr: &Expr<'_>,
         function: &str,
         target: Option<&Expr<'_>>,
         args: &[Expr<'_>],
-    ) -> Option<Checked> {
+    ) -> Option<CheckedExpr> {
         let Some(target) = target else {
             return match (function, args) {
-                ("has", [arg]) => Some(self.has(expr.at, arg)),
+                ("has", [arg]) => Some(self.check_has_macro(expr.offset, arg)),
                 _ => None,
             };
         };
         let (kind, names, filter, body) = match (function, args) {
-            ("all", [name, body]) => (FoldKind::All, [Some(name), None], None, body),
-            ("all", [key, value, body]) => (FoldKind::All, [Some(key), Some(value)], None, body),
-            ("exists", [name, body]) => (FoldKind::Exists, [Some(name), None], None, body),
+            ("all", [name, body]) => (LoopKind::All, [Some(name), None], None, body),
+            ("all", [key, value, body]) => (LoopKind::All, [Some(key), Some(value)], None, body),
+            ("exists", [name, body]) => (LoopKind::Exists, [Some(name), None], None, body),
             ("exists", [key, value, body]) => {
-                (FoldKind::Exists, [Some(key), Some(value)], None, body)
+                (LoopKind::Exists, [Some(key), Some(value)], None, body)
             }
             ("exists_one" | "existsOne", [name, body]) => {
-                (FoldKind::ExistsOne, [Some(name), None], None, body)
+                (LoopKind::ExistsOne, [Some(name), None], None, body)
             }
             ("exists_one" | "existsOne", [key, value, body]) => {
-                (FoldKind::ExistsOne, [Some(key), Some(value)], None, body)
+                (LoopKind::ExistsOne, [Some(key), Some(value)], None, body)
             }
-            ("filter", [name, body]) => (FoldKind::Filter, [Some(name), None], None, body),
-            ("map", [name, body]) => (FoldKind::Map, [Some(name), None], None, body),
+            ("filter", [name, body]) => (LoopKind::Filter, [Some(name), None], None, body),
+            ("map", [name, body]) => (LoopKind::Map, [Some(name), None], None, body),
             ("map", [name, filter, body]) => {
-                (FoldKind::Map, [Some(name), None], Some(filter), body)
+                (LoopKind::Map, [Some(name), None], Some(filter), body)
             }
-            ("sortBy", [name, body]) => (FoldKind::SortBy, [Some(name), None], None, body),
+            ("sortBy", [name, body]) => (LoopKind::SortBy, [Some(name), None], None, body),
             ("transformList" | "transformMap" | "transformMapEntry", [key, value, rest @ ..]) => {
                 let (filter, body) = match rest {
                     [body] => (None, body),
@@ -50,111 +52,130 @@ impl Checker<'_> {
                     _ => return None,
                 };
                 let kind = match function {
-                    "transformList" => FoldKind::Map,
-                    "transformMap" => FoldKind::TransformMap,
-                    _ => FoldKind::TransformMapEntry,
+                    "transformList" => LoopKind::Map,
+                    "transformMap" => LoopKind::TransformMap,
+                    _ => LoopKind::TransformMapEntry,
                 };
                 (kind, [Some(key), Some(value)], filter, body)
             }
             ("optMap" | "optFlatMap", [name, body]) => {
-                return Some(self.optional_map(target, name, body, function == "optFlatMap"));
+                return Some(self.check_optional_map_macro(
+                    target,
+                    name,
+                    body,
+                    function == "optFlatMap",
+                ));
             }
             _ => return None,
         };
-        Some(self.fold(kind, target, names, filter, body))
+        Some(self.check_loop_macro(kind, target, names, filter, body))
     }
 
-    fn has(&mut self, at: usize, arg: &Expr<'_>) -> Checked {
-        let Kind::Select { operand, field, optional: false } = &arg.kind else {
-            return self.fail(at, "invalid argument to has() macro");
+    fn check_has_macro(&mut self, offset: usize, arg: &Expr<'_>) -> CheckedExpr {
+        let ExprKind::Select { operand, field, optional: false } = &arg.kind else {
+            return self.report_error(offset, "invalid argument to has() macro");
         };
-        let operand = self.check(operand);
-        self.field(arg.at, &operand.operand, field);
+        let operand = self.check_expr(operand);
+        self.resolve_field_type(arg.offset, &operand.operand, field);
         let cost = operand.operand.cost;
-        let select = Select { operand: operand.node, field: (*field).into(), optional: false };
-        checked(Node::Has(Box::new(select)), Type::Bool, cost)
+        let select =
+            FieldSelection { operand: operand.node, field: (*field).into(), optional: false };
+        computed_expr(Node::Has(Box::new(select)), Type::Bool, cost)
     }
 
-    fn fold(
+    fn check_loop_macro(
         &mut self,
-        kind: FoldKind,
+        kind: LoopKind,
         target: &Expr<'_>,
         names: [Option<&Expr<'_>>; 2],
         filter: Option<&Expr<'_>>,
         body: &Expr<'_>,
-    ) -> Checked {
-        let range = self.check(target);
-        let outer = self.locals.len();
-        let pairs = names[1].is_some();
-        let [key, value] = self.elements(target.at, &range.operand, pairs);
+    ) -> CheckedExpr {
+        let collection = self.check_expr(target);
+        let outer_local_count = self.locals.len();
+        let has_two_variables = names[1].is_some();
+        let [key, value] =
+            self.loop_variables(target.offset, &collection.operand, has_two_variables);
         let key_ty = key.ty.clone();
         for (name, local) in names.into_iter().flatten().zip([key, value]) {
             let Some(name) = name.as_ident() else {
-                return self.fail(name.at, "argument is not an identifier");
+                return self.report_error(name.offset, "argument is not an identifier");
             };
-            self.locals.push(Local { name: name.to_owned(), ..local });
+            self.locals.push(MacroVariable { name: name.to_owned(), ..local });
         }
-        let filter = filter.map(|filter| self.condition(filter));
+        let filter = filter.map(|filter| self.check_condition(filter));
         let wants_bool = matches!(
             kind,
-            FoldKind::All | FoldKind::Exists | FoldKind::ExistsOne | FoldKind::Filter
+            LoopKind::All | LoopKind::Exists | LoopKind::ExistsOne | LoopKind::Filter
         );
-        let body_at = body.at;
-        let body = if wants_bool { self.condition(body) } else { self.check(body) };
-        self.locals.truncate(outer);
+        let body_offset = body.offset;
+        let body = if wants_bool { self.check_condition(body) } else { self.check_expr(body) };
+        self.locals.truncate(outer_local_count);
 
         let ty = match (kind, &body.operand.ty) {
-            (FoldKind::All | FoldKind::Exists | FoldKind::ExistsOne, _) => Type::Bool,
-            (FoldKind::Map, ty) => Type::list(ty.clone()),
+            (LoopKind::All | LoopKind::Exists | LoopKind::ExistsOne, _) => Type::Bool,
+            (LoopKind::Map, ty) => Type::list(ty.clone()),
             // Of a map, `filter` returns the keys.
-            (FoldKind::Filter, _) => Type::list(key_ty),
-            (FoldKind::SortBy, _) => range.operand.ty.clone(),
-            (FoldKind::TransformMap, ty) => Type::map(key_ty, ty.clone()),
-            (FoldKind::TransformMapEntry, ty @ (Type::Map(_) | Type::Dyn)) => ty.clone(),
-            (FoldKind::TransformMapEntry, ty) => {
+            (LoopKind::Filter, _) => Type::list(key_ty),
+            (LoopKind::SortBy, _) => collection.operand.ty.clone(),
+            (LoopKind::TransformMap, ty) => Type::map(key_ty, ty.clone()),
+            (LoopKind::TransformMapEntry, ty @ (Type::Map(_) | Type::Dyn)) => ty.clone(),
+            (LoopKind::TransformMapEntry, ty) => {
                 let message = format!("expected type 'map' but found '{ty}'");
-                return self.fail(body_at, message);
+                return self.report_error(body_offset, message);
             }
         };
         let filter_cost = filter.as_ref().map(|filter| filter.operand.cost);
-        let (cost, size) = fold_cost(kind, &range.operand, filter_cost, &body.operand);
+        let (cost, size) =
+            estimate_loop_cost_and_size(kind, &collection.operand, filter_cost, &body.operand);
         let filter = filter.map(|filter| filter.node);
-        let fold = Fold { kind, range: range.node, pairs, filter, body: body.node };
-        let mut result = checked(Node::Fold(Box::new(fold)), ty, cost);
+        let loop_macro = LoopMacro {
+            kind,
+            collection: collection.node,
+            has_two_variables,
+            filter,
+            body: body.node,
+        };
+        let mut result = computed_expr(Node::Loop(Box::new(loop_macro)), ty, cost);
         result.operand.size = Some(size);
         result
     }
 
     /// An expression that has to be true or false.
-    fn condition(&mut self, expr: &Expr<'_>) -> Checked {
-        let condition = self.check(expr);
+    fn check_condition(&mut self, expr: &Expr<'_>) -> CheckedExpr {
+        let condition = self.check_expr(expr);
         if !Type::Bool.accepts(&condition.operand.ty) {
             let message = format!("expected type 'bool' but found '{}'", condition.operand.ty);
-            self.fail(expr.at, message);
+            self.report_error(expr.offset, message);
         }
         condition
     }
 
     /// Variables for the elements of a list or map. Alone, the first is the item of a list
     /// or the key of a map; of two, it is the index or the key.
-    fn elements(&mut self, at: usize, range: &Operand, pairs: bool) -> [Local; 2] {
+    fn loop_variables(
+        &mut self,
+        offset: usize,
+        collection: &Operand,
+        has_two_variables: bool,
+    ) -> [MacroVariable; 2] {
         // Without a declared path, upstream takes a name for the root of the data.
-        let root = self.env.root.clone();
-        let item = range.decl.as_ref().map_or(root.clone(), |decl| decl.element().cloned());
-        let local = |ty, decl| Local { name: String::new(), ty, decl };
-        match &range.ty {
+        let root = self.env.root_decl.clone();
+        let item = collection.decl.as_ref().map_or(root.clone(), |decl| decl.element().cloned());
+        let local = |ty, decl| MacroVariable { name: String::new(), ty, decl };
+        match &collection.ty {
             Type::List(item_ty) => {
                 let value = local((**item_ty).clone(), item);
-                if pairs {
+                if has_two_variables {
                     [local(Type::Int, None), value]
                 } else {
                     [value, local(Type::Dyn, None)]
                 }
             }
             Type::Map(map) => {
-                let declared = range.decl.as_ref().map(|decl| &decl.kind);
+                let declared = collection.decl.as_ref().map(|decl| &decl.kind);
                 let key = match declared {
-                    Some(DeclKind::Map(_)) => Some(KEY.clone()),
+                    Some(DeclKind::Map(_)) => Some(MAP_KEY_DECL.clone()),
                     Some(_) => None,
                     None => root,
                 };
@@ -166,79 +187,81 @@ impl Checker<'_> {
                     "expression of type '{other}' cannot be range of a comprehension (must be \
                      list, map, or dynamic)"
                 );
-                self.fail(at, message);
+                self.report_error(offset, message);
                 [local(Type::Dyn, None), local(Type::Dyn, None)]
             }
         }
     }
 
-    fn optional_map(
+    fn check_optional_map_macro(
         &mut self,
         target: &Expr<'_>,
         name: &Expr<'_>,
         body: &Expr<'_>,
         flat: bool,
-    ) -> Checked {
-        let optional = self.check(target);
+    ) -> CheckedExpr {
+        let optional = self.check_expr(target);
         let inner = match &optional.operand.ty {
             Type::Optional(inner) => (**inner).clone(),
             Type::Dyn => Type::Dyn,
             other => {
                 let message = format!("expected type 'optional_type' but found '{other}'");
-                return self.fail(target.at, message);
+                return self.report_error(target.offset, message);
             }
         };
         let Some(variable) = name.as_ident() else {
-            return self.fail(name.at, "optMap() variable name must be a simple identifier");
+            return self
+                .report_error(name.offset, "optMap() variable name must be a simple identifier");
         };
-        let decl = optional.operand.decl.clone().or_else(|| self.env.root.clone());
-        self.locals.push(Local { name: variable.to_owned(), ty: inner, decl });
-        let body_at = body.at;
-        let body = self.check(body);
+        let decl = optional.operand.decl.clone().or_else(|| self.env.root_decl.clone());
+        self.locals.push(MacroVariable { name: variable.to_owned(), ty: inner, decl });
+        let body_offset = body.offset;
+        let body = self.check_expr(body);
         self.locals.pop();
         if flat && !Type::optional(Type::Dyn).accepts(&body.operand.ty) {
             let message = format!("expected type 'optional_type' but found '{}'", body.operand.ty);
-            return self.fail(body_at, message);
+            return self.report_error(body_offset, message);
         }
         let ty = if flat { body.operand.ty } else { Type::optional(body.operand.ty) };
         // The expansion reads the target twice and binds it in a loop that never runs.
-        let read = optional.operand.cost.plus(Range::of(1));
-        let most = read.plus(body.operand.cost).plus(Range::of(LIST + 1));
-        let cost = read.plus(Range { min: 1, max: most.max });
-        let node = OptionalMap { optional: optional.node, body: body.node, flat };
-        checked(Node::OptionalMap(Box::new(node)), ty, cost)
+        let read_cost = optional.operand.cost.plus(Range::exactly(1));
+        let cost_if_present = read_cost.plus(body.operand.cost).plus(Range::exactly(LIST_COST + 1));
+        let cost = read_cost.plus(Range { min: 1, max: cost_if_present.max });
+        let node = OptionalMapMacro { optional: optional.node, body: body.node, flat };
+        computed_expr(Node::OptionalMap(Box::new(node)), ty, cost)
     }
 }
 
 /// Cost of a whole loop, and the size of its result.
-fn fold_cost(
-    kind: FoldKind,
-    range: &Operand,
-    filter: Option<Range>,
+fn estimate_loop_cost_and_size(
+    kind: LoopKind,
+    collection: &Operand,
+    filter_cost: Option<Range>,
     body: &Operand,
 ) -> (Range, Range) {
-    let count = range.size();
-    let accumulator = Range::of(SELECT);
+    let count = collection.estimated_size();
+    let accumulator = Range::exactly(SELECT_COST);
     // What each element costs beside the body, and what start and end of the loop cost.
-    let (each, ends) = match kind {
-        FoldKind::All => (Range { min: 3, max: body.cost.max.saturating_add(3) }, 1),
-        FoldKind::Exists => (Range { min: 4, max: body.cost.max.saturating_add(4) }, 1),
-        FoldKind::ExistsOne => (body.cost.plus(Range { min: 1, max: 2 }), 2),
-        FoldKind::Filter => (body.cost.plus(Range { min: 1, max: LIST + 3 }), LIST + 1),
-        FoldKind::Map => (body.cost.plus(Range::of(LIST + 2)), LIST + 1),
-        FoldKind::TransformMap => (body.cost.plus(Range::of(3)), MAP + 1),
-        FoldKind::TransformMapEntry => (body.cost.plus(Range::of(2)), MAP + 1),
-        FoldKind::SortBy => (body.cost.plus(Range::of(LIST + 2)), 2 * LIST + 3),
+    let (cost_per_element, fixed_cost) = match kind {
+        LoopKind::All => (Range { min: 3, max: body.cost.max.saturating_add(3) }, 1),
+        LoopKind::Exists => (Range { min: 4, max: body.cost.max.saturating_add(4) }, 1),
+        LoopKind::ExistsOne => (body.cost.plus(Range { min: 1, max: 2 }), 2),
+        LoopKind::Filter => (body.cost.plus(Range { min: 1, max: LIST_COST + 3 }), LIST_COST + 1),
+        LoopKind::Map => (body.cost.plus(Range::exactly(LIST_COST + 2)), LIST_COST + 1),
+        LoopKind::TransformMap => (body.cost.plus(Range::exactly(3)), MAP_COST + 1),
+        LoopKind::TransformMapEntry => (body.cost.plus(Range::exactly(2)), MAP_COST + 1),
+        LoopKind::SortBy => (body.cost.plus(Range::exactly(LIST_COST + 2)), 2 * LIST_COST + 3),
     };
-    let each = match filter {
-        Some(filter) => filter.plus(each.or(accumulator)),
-        None => each,
+    let cost_per_element = match filter_cost {
+        Some(filter_cost) => filter_cost.plus(cost_per_element.union_with(accumulator)),
+        None => cost_per_element,
     };
-    let mut cost = range.cost.plus(count.times(each)).plus(Range::of(ends));
-    if kind == FoldKind::SortBy {
-        let keys = Operand { ty: Type::list(body.ty.clone()), decl: None, ..range.clone() };
-        cost = cost.plus(compare_pairs(&[keys]).cost);
+    let mut cost =
+        collection.cost.plus(count.times(cost_per_element)).plus(Range::exactly(fixed_cost));
+    if kind == LoopKind::SortBy {
+        let keys = Operand { ty: Type::list(body.ty.clone()), decl: None, ..collection.clone() };
+        cost = cost.plus(estimate_pairwise_comparison(&[keys]).cost);
     }
-    let is_bool = matches!(kind, FoldKind::All | FoldKind::Exists | FoldKind::ExistsOne);
-    (cost, if is_bool { Range::of(1) } else { count })
+    let is_bool = matches!(kind, LoopKind::All | LoopKind::Exists | LoopKind::ExistsOne);
+    (cost, if is_bool { Range::exactly(1) } else { count })
 }

@@ -8,33 +8,33 @@ mod macros;
 
 use std::sync::Arc;
 
-use crate::ast::{Entry, Expr, Field, Kind};
+use crate::ast::{Expr, ExprKind, MapLiteralEntry, MessageField};
 use crate::env::{Env, MAX_ERRORS};
-use crate::estimate::{LIST, MAP, MESSAGE, Operand, Range, SELECT};
-use crate::program::{ListItem, MapEntry, MessageNode, Node, Select};
+use crate::estimate::{LIST_COST, MAP_COST, MESSAGE_COST, Operand, Range, SELECT_COST};
+use crate::program::{FieldSelection, ListItem, MapEntry, MessageNode, Node};
 use crate::types::{Decl, Type};
 use crate::value::Constant;
 
-pub(crate) struct Checker<'e> {
+pub(crate) struct TypeChecker<'e> {
     env: &'e Env,
     /// Variables of the macros around the current node.
-    locals: Vec<Local>,
+    locals: Vec<MacroVariable>,
     /// Whether the node is an argument of `format`, whose lists may have mixed types.
-    mixes_types: bool,
+    allows_mixed_types: bool,
     /// Messages with their byte offsets.
     pub(crate) errors: Vec<(usize, String)>,
     /// For each variable of the environment whether it was read.
-    pub(crate) reads: Vec<bool>,
+    pub(crate) is_variable_read: Vec<bool>,
 }
 
-struct Local {
+struct MacroVariable {
     name: String,
     ty: Type,
     decl: Option<Arc<Decl>>,
 }
 
 /// A checked node and what is known of its value.
-pub(crate) struct Checked {
+pub(crate) struct CheckedExpr {
     pub(crate) node: Node,
     pub(crate) operand: Operand,
 }
@@ -50,103 +50,121 @@ const TYPE_NAMES: [&str; 10] =
 const LIBRARY_TYPES: [&str; 4] =
     ["net.IP", "net.CIDR", "google.protobuf.Duration", "google.protobuf.Timestamp"];
 
-impl<'e> Checker<'e> {
+impl<'e> TypeChecker<'e> {
     pub(crate) fn new(env: &'e Env) -> Self {
-        let reads = vec![false; env.variables.len()];
-        Checker { env, locals: Vec::new(), mixes_types: false, errors: Vec::new(), reads }
+        let is_variable_read = vec![false; env.variables.len()];
+        TypeChecker {
+            env,
+            locals: Vec::new(),
+            allows_mixed_types: false,
+            errors: Vec::new(),
+            is_variable_read,
+        }
     }
 
-    fn fail(&mut self, at: usize, message: impl Into<String>) -> Checked {
+    fn report_error(&mut self, offset: usize, message: impl Into<String>) -> CheckedExpr {
         if self.errors.len() < MAX_ERRORS {
-            self.errors.push((at, message.into()));
+            self.errors.push((offset, message.into()));
         }
-        checked(Node::Constant(Constant::Null), Type::Dyn, Range::of(0))
+        computed_expr(Node::Constant(Constant::Null), Type::Dyn, Range::exactly(0))
     }
 
-    pub(crate) fn check(&mut self, expr: &Expr<'_>) -> Checked {
+    pub(crate) fn check_expr(&mut self, expr: &Expr<'_>) -> CheckedExpr {
         match &expr.kind {
-            Kind::Literal(constant) => literal(constant),
-            Kind::Ident(name) => self.ident(expr.at, name),
-            Kind::Select { operand, field, optional } => {
-                self.select(expr, operand, field, *optional)
+            ExprKind::Literal(constant) => check_literal(constant),
+            ExprKind::Ident(name) => self.check_identifier(expr.offset, name),
+            ExprKind::Select { operand, field, optional } => {
+                self.check_field_selection(expr, operand, field, *optional)
             }
-            Kind::Call { function, target, args } => {
-                self.call(expr, function, target.as_deref(), args)
+            ExprKind::Call { function, target, args } => {
+                self.check_call(expr, function, target.as_deref(), args)
             }
-            Kind::And(terms) => self.logic(expr.at, terms, "_&&_", Node::And),
-            Kind::Or(terms) => self.logic(expr.at, terms, "_||_", Node::Or),
-            Kind::List(_) => self.list(expr),
-            Kind::Map(entries) => self.map(entries),
-            Kind::Message { name, fields } => self.message(expr.at, name, fields),
+            ExprKind::And(terms) => self.check_logical_terms(expr.offset, terms, "_&&_", Node::And),
+            ExprKind::Or(terms) => self.check_logical_terms(expr.offset, terms, "_||_", Node::Or),
+            ExprKind::List(_) => self.check_list_literal(expr),
+            ExprKind::Map(entries) => self.check_map_literal(entries),
+            ExprKind::Message { name, fields } => {
+                self.check_message_literal(expr.offset, name, fields)
+            }
         }
     }
 
-    fn ident(&mut self, at: usize, name: &str) -> Checked {
-        if let Some(place) = self.locals.iter().rposition(|local| local.name == name) {
-            let local = &self.locals[place];
-            return read(Node::Local(place), local.ty.clone(), local.decl.clone());
+    fn check_identifier(&mut self, offset: usize, name: &str) -> CheckedExpr {
+        if let Some(index) = self.locals.iter().rposition(|local| local.name == name) {
+            let local = &self.locals[index];
+            return variable_read_expr(Node::Local(index), local.ty.clone(), local.decl.clone());
         }
-        self.global(name).unwrap_or_else(|| {
-            self.fail(at, format!("undeclared reference to '{name}' (in container '')"))
+        self.resolve_global_name(name).unwrap_or_else(|| {
+            self.report_error(offset, format!("undeclared reference to '{name}' (in container '')"))
         })
     }
 
     /// A variable of the environment or the name of a type.
-    fn global(&mut self, name: &str) -> Option<Checked> {
+    fn resolve_global_name(&mut self, name: &str) -> Option<CheckedExpr> {
         // Upstream looks up sizes by path, and takes every name for the root of the data.
-        let root = self.env.root.clone();
-        if let Some(index) = self.env.variables.iter().position(|(known, _)| *known == name) {
-            self.reads[index] = true;
-            return Some(read(Node::Variable(index), self.env.variables[index].1.clone(), root));
+        let root = self.env.root_decl.clone();
+        if let Some(index) =
+            self.env.variables.iter().position(|(declared_name, _)| *declared_name == name)
+        {
+            self.is_variable_read[index] = true;
+            return Some(variable_read_expr(
+                Node::Variable(index),
+                self.env.variables[index].1.clone(),
+                root,
+            ));
         }
         let is_type = TYPE_NAMES.contains(&name) || LIBRARY_TYPES.contains(&name);
         let constant = || Node::Constant(Constant::Type(name.into()));
-        is_type.then(|| read(constant(), Type::Type, root))
+        is_type.then(|| variable_read_expr(constant(), Type::Type, root))
     }
 
-    fn select(
+    fn check_field_selection(
         &mut self,
         expr: &Expr<'_>,
         operand: &Expr<'_>,
         field: &str,
         optional: bool,
-    ) -> Checked {
+    ) -> CheckedExpr {
         if let Some(name) = expr.qualified_name()
-            && !self.is_local(expr)
-            && let Some(known) = self.global(&name)
+            && !self.starts_with_macro_variable(expr)
+            && let Some(global) = self.resolve_global_name(&name)
         {
-            return known;
+            return global;
         }
-        let operand = self.check(operand);
-        let Some((ty, decl)) = self.field(expr.at, &operand.operand, field) else {
-            return checked(operand.node, Type::Dyn, Range::of(0));
+        let operand = self.check_expr(operand);
+        let Some((ty, decl)) = self.resolve_field_type(expr.offset, &operand.operand, field) else {
+            return computed_expr(operand.node, Type::Dyn, Range::exactly(0));
         };
         // A field of an optional object is optional already.
-        let wraps = optional && !matches!(operand.operand.ty, Type::Optional(_));
-        let ty = if wraps { Type::optional(ty) } else { ty };
-        let charged = matches!(
+        let needs_wrapping = optional && !matches!(operand.operand.ty, Type::Optional(_));
+        let ty = if needs_wrapping { Type::optional(ty) } else { ty };
+        let is_charged = matches!(
             operand.operand.ty,
             Type::Map(_) | Type::Object(_) | Type::Record(_) | Type::Message(_) | Type::Optional(_)
         );
-        let cost = operand.operand.cost.plus(Range::of(if charged { SELECT } else { 0 }));
-        let node =
-            Node::Select(Box::new(Select { operand: operand.node, field: field.into(), optional }));
-        sized(node, ty, cost, decl)
+        let cost =
+            operand.operand.cost.plus(Range::exactly(if is_charged { SELECT_COST } else { 0 }));
+        let node = Node::Select(Box::new(FieldSelection {
+            operand: operand.node,
+            field: field.into(),
+            optional,
+        }));
+        expr_with_estimated_size(node, ty, cost, decl)
     }
 
     /// Whether the first name of a chain of selections is a variable of a macro.
-    fn is_local(&self, expr: &Expr<'_>) -> bool {
+    fn starts_with_macro_variable(&self, expr: &Expr<'_>) -> bool {
         match &expr.kind {
-            Kind::Ident(name) => self.locals.iter().any(|local| local.name == *name),
-            Kind::Select { operand, .. } => self.is_local(operand),
+            ExprKind::Ident(name) => self.locals.iter().any(|local| local.name == *name),
+            ExprKind::Select { operand, .. } => self.starts_with_macro_variable(operand),
             _ => false,
         }
     }
 
     /// Type of a field, and its declaration if there is one.
-    fn field(
+    fn resolve_field_type(
         &mut self,
-        at: usize,
+        offset: usize,
         operand: &Operand,
         field: &str,
     ) -> Option<(Type, Option<Arc<Decl>>)> {
@@ -158,62 +176,72 @@ impl<'e> Checker<'e> {
         let (ty, decl) = match ty {
             Type::Dyn | Type::Message(_) => (Type::Dyn, None),
             Type::Map(map) => (map.1.clone(), None),
-            Type::Record(fields) => match record_field(fields, field) {
+            Type::Record(fields) => match record_field_type(fields, field) {
                 Some(ty) => (ty.clone(), None),
                 None => {
-                    self.fail(at, format!("undefined field '{field}'"));
+                    self.report_error(offset, format!("undefined field '{field}'"));
                     return None;
                 }
             },
             Type::Object(object) => match object.field(field) {
                 Some(declared) => (declared.decl.ty(), Some(Arc::clone(&declared.decl))),
                 None => {
-                    self.fail(at, format!("undefined field '{field}'"));
+                    self.report_error(offset, format!("undefined field '{field}'"));
                     return None;
                 }
             },
             other => {
-                self.fail(at, format!("type '{other}' does not support field selection"));
+                self.report_error(
+                    offset,
+                    format!("type '{other}' does not support field selection"),
+                );
                 return None;
             }
         };
         Some((if through_optional { Type::optional(ty) } else { ty }, decl))
     }
 
-    fn logic(
+    fn check_logical_terms(
         &mut self,
-        at: usize,
+        offset: usize,
         terms: &[Expr<'_>],
         function: &str,
-        node: fn(Box<[Node]>) -> Node,
-    ) -> Checked {
-        let terms: Vec<Checked> = terms.iter().map(|term| self.check(term)).collect();
-        let mut cost = Range::of(0);
+        make_node: fn(Box<[Node]>) -> Node,
+    ) -> CheckedExpr {
+        let terms: Vec<CheckedExpr> = terms.iter().map(|term| self.check_expr(term)).collect();
+        let mut cost = Range::exactly(0);
         for (index, term) in terms.iter().enumerate() {
             if !Type::Bool.accepts(&term.operand.ty) {
                 let ty = &term.operand.ty;
                 let types = if index == 0 { format!("{ty}, bool") } else { format!("bool, {ty}") };
-                self.fail(
-                    at,
+                self.report_error(
+                    offset,
                     format!("found no matching overload for '{function}' applied to '({types})'"),
                 );
             }
             // Only the first term is evaluated for certain.
-            let least = if index == 0 { term.operand.cost.min } else { 0 };
-            cost = cost.plus(Range { min: least, max: term.operand.cost.max });
+            let min_cost = if index == 0 { term.operand.cost.min } else { 0 };
+            cost = cost.plus(Range { min: min_cost, max: term.operand.cost.max });
         }
-        checked(node(terms.into_iter().map(|term| term.node).collect()), Type::Bool, cost)
+        computed_expr(
+            make_node(terms.into_iter().map(|term| term.node).collect()),
+            Type::Bool,
+            cost,
+        )
     }
 
-    fn list(&mut self, expr: &Expr<'_>) -> Checked {
-        let Kind::List(elements) = &expr.kind else { return self.fail(expr.at, "not a list") };
+    fn check_list_literal(&mut self, expr: &Expr<'_>) -> CheckedExpr {
+        let ExprKind::List(elements) = &expr.kind else {
+            return self.report_error(expr.offset, "not a list");
+        };
         let mut ty = None;
-        let mut cost = Range::of(LIST);
+        let mut cost = Range::exactly(LIST_COST);
         let mut items = Vec::with_capacity(elements.len());
         for element in elements {
-            let item = self.check(&element.value);
-            let item_ty = self.unwrapped(element.value.at, &item.operand.ty, element.optional);
-            self.join(element.value.at, &mut ty, item_ty);
+            let item = self.check_expr(&element.value);
+            let item_ty =
+                self.literal_element_type(element.value.offset, &item.operand.ty, element.optional);
+            self.merge_element_type(element.value.offset, &mut ty, item_ty);
             cost = cost.plus(item.operand.cost);
             items.push(ListItem { value: item.node, optional: element.optional });
         }
@@ -229,56 +257,69 @@ impl<'e> Checker<'e> {
             Some(constants) => Node::Constant(Constant::List(constants.into())),
             None => Node::List(items.into()),
         };
-        let mut list = checked(node, Type::list(ty.unwrap_or(Type::Dyn)), cost);
-        list.operand.size = Some(Range::of(size));
+        let mut list = computed_expr(node, Type::list(ty.unwrap_or(Type::Dyn)), cost);
+        list.operand.size = Some(Range::exactly(size));
         list
     }
 
-    fn map(&mut self, entries: &[Entry<'_>]) -> Checked {
+    fn check_map_literal(&mut self, entries: &[MapLiteralEntry<'_>]) -> CheckedExpr {
         let mut key_ty = None;
         let mut value_ty = None;
-        let mut cost = Range::of(MAP);
+        let mut cost = Range::exactly(MAP_COST);
         let mut nodes = Vec::with_capacity(entries.len());
         for entry in entries {
-            let key = self.check(&entry.key);
-            self.join(entry.key.at, &mut key_ty, key.operand.ty);
-            let value = self.check(&entry.value);
-            let ty = self.unwrapped(entry.value.at, &value.operand.ty, entry.optional);
-            self.join(entry.value.at, &mut value_ty, ty);
+            let key = self.check_expr(&entry.key);
+            self.merge_element_type(entry.key.offset, &mut key_ty, key.operand.ty);
+            let value = self.check_expr(&entry.value);
+            let ty =
+                self.literal_element_type(entry.value.offset, &value.operand.ty, entry.optional);
+            self.merge_element_type(entry.value.offset, &mut value_ty, ty);
             cost = cost.plus(key.operand.cost).plus(value.operand.cost);
             nodes.push(MapEntry { key: key.node, value: value.node, optional: entry.optional });
         }
         let ty = Type::map(key_ty.unwrap_or(Type::Dyn), value_ty.unwrap_or(Type::Dyn));
         let size = nodes.len() as u64;
-        let mut map = checked(Node::Map(nodes.into()), ty, cost);
-        map.operand.size = Some(Range::of(size));
+        let mut map = computed_expr(Node::Map(nodes.into()), ty, cost);
+        map.operand.size = Some(Range::exactly(size));
         map
     }
 
-    fn message(&mut self, at: usize, name: &str, fields: &[Field<'_>]) -> Checked {
+    fn check_message_literal(
+        &mut self,
+        offset: usize,
+        name: &str,
+        fields: &[MessageField<'_>],
+    ) -> CheckedExpr {
         let is_patch = name == "JSONPatch";
-        if !self.env.messages || !is_patch && name != "Object" && !name.starts_with("Object.") {
-            return self.fail(at, format!("undeclared reference to '{name}' (in container '')"));
+        let is_object = name == "Object" || name.starts_with("Object.");
+        if !(self.env.allows_messages && (is_patch || is_object)) {
+            return self.report_error(
+                offset,
+                format!("undeclared reference to '{name}' (in container '')"),
+            );
         }
-        let mut cost = Range::of(MESSAGE);
+        let mut cost = Range::exactly(MESSAGE_COST);
         let mut nodes = Vec::with_capacity(fields.len());
         for field in fields {
-            let value = self.check(&field.value);
-            let ty = self.unwrapped(field.value.at, &value.operand.ty, field.optional);
+            let value = self.check_expr(&field.value);
+            let ty =
+                self.literal_element_type(field.value.offset, &value.operand.ty, field.optional);
             if is_patch {
                 let wanted = match field.name {
                     "op" | "path" | "from" => Type::Text,
                     "value" => Type::Dyn,
-                    other => return self.fail(at, format!("undefined field '{other}'")),
+                    other => {
+                        return self.report_error(offset, format!("undefined field '{other}'"));
+                    }
                 };
                 if !wanted.accepts(&ty) {
                     let message = format!(
                         "expected type of field '{}' is '{wanted}' but provided type is '{ty}'",
                         field.name
                     );
-                    self.fail(field.value.at, message);
+                    self.report_error(field.value.offset, message);
                 }
-            } else if let Type::Message(found) = element(&ty)
+            } else if let Type::Message(found) = innermost_element_type(&ty)
                 && **found != *format!("{name}.{}", field.name)
             {
                 // The name says where in the object the value belongs.
@@ -286,23 +327,26 @@ impl<'e> Checker<'e> {
                     "unexpected type name \"{found}\", expected \"{name}.{}\", which matches field name path from root Object type",
                     field.name
                 );
-                self.fail(field.value.at, message);
+                self.report_error(field.value.offset, message);
             }
             cost = cost.plus(value.operand.cost);
             nodes.push((field.name.into(), value.node, field.optional));
         }
         let name: Arc<str> = name.into();
         let node = MessageNode { name: Arc::clone(&name), fields: nodes.into() };
-        checked(Node::Message(Box::new(node)), Type::Message(name), cost)
+        computed_expr(Node::Message(Box::new(node)), Type::Message(name), cost)
     }
 
     /// The type inside an optional, for `?element`.
-    fn unwrapped(&mut self, at: usize, ty: &Type, optional: bool) -> Type {
+    fn literal_element_type(&mut self, offset: usize, ty: &Type, optional: bool) -> Type {
         match ty {
             Type::Optional(inner) if optional => (**inner).clone(),
             Type::Dyn => Type::Dyn,
             other if optional => {
-                self.fail(at, format!("expected type 'optional_type' but found '{other}'"));
+                self.report_error(
+                    offset,
+                    format!("expected type 'optional_type' but found '{other}'"),
+                );
                 Type::Dyn
             }
             other => other.clone(),
@@ -310,30 +354,33 @@ impl<'e> Checker<'e> {
     }
 
     /// All elements of a literal have one type.
-    fn join(&mut self, at: usize, known: &mut Option<Type>, next: Type) {
-        match known {
-            None => *known = Some(next),
+    fn merge_element_type(&mut self, offset: usize, common: &mut Option<Type>, next: Type) {
+        match common {
+            None => *common = Some(next),
             Some(ty) if ty.accepts(&next) => {
                 if matches!(next, Type::Dyn) {
                     *ty = Type::Dyn;
                 }
             }
-            Some(ty) if self.mixes_types => *ty = Type::Dyn,
+            Some(ty) if self.allows_mixed_types => *ty = Type::Dyn,
             Some(ty) => {
                 let message = format!("expected type '{ty}' but found '{next}'");
-                self.fail(at, message);
+                self.report_error(offset, message);
             }
         }
     }
 }
 
-fn record_field<'t>(fields: &'t [(String, Type)], name: &str) -> Option<&'t Type> {
-    let sorted = fields.binary_search_by(|(known, _)| known.as_str().cmp(name)).ok();
-    let index = sorted.or_else(|| fields.iter().position(|(known, _)| known == name))?;
+fn record_field_type<'t>(fields: &'t [(String, Type)], name: &str) -> Option<&'t Type> {
+    // The fields need not be sorted, so a linear search follows if the binary search fails.
+    let sorted_index =
+        fields.binary_search_by(|(field_name, _)| field_name.as_str().cmp(name)).ok();
+    let index =
+        sorted_index.or_else(|| fields.iter().position(|(field_name, _)| field_name == name))?;
     Some(&fields[index].1)
 }
 
-fn literal(constant: &Constant) -> Checked {
+fn check_literal(constant: &Constant) -> CheckedExpr {
     let (ty, size) = match constant {
         Constant::Null => (Type::Null, 1),
         Constant::Bool(_) => (Type::Bool, 1),
@@ -345,36 +392,41 @@ fn literal(constant: &Constant) -> Checked {
         // The parser makes no others.
         _ => (Type::Dyn, 1),
     };
-    let mut literal = checked(Node::Constant(constant.clone()), ty, Range::of(0));
-    literal.operand.size = Some(Range::of(size));
+    let mut literal = computed_expr(Node::Constant(constant.clone()), ty, Range::exactly(0));
+    literal.operand.size = Some(Range::exactly(size));
     if let Constant::Int(value) = constant {
-        literal.operand.integer = Some(*value);
+        literal.operand.integer_literal = Some(*value);
     }
     literal
 }
 
 /// A computed value.
-fn checked(node: Node, ty: Type, cost: Range) -> Checked {
-    sized(node, ty, cost, None)
+fn computed_expr(node: Node, ty: Type, cost: Range) -> CheckedExpr {
+    expr_with_estimated_size(node, ty, cost, None)
 }
 
-fn read(node: Node, ty: Type, decl: Option<Arc<Decl>>) -> Checked {
-    sized(node, ty, Range::of(SELECT), decl)
+fn variable_read_expr(node: Node, ty: Type, decl: Option<Arc<Decl>>) -> CheckedExpr {
+    expr_with_estimated_size(node, ty, Range::exactly(SELECT_COST), decl)
 }
 
 /// A value whose size follows from its declaration or its type.
-fn sized(node: Node, ty: Type, cost: Range, decl: Option<Arc<Decl>>) -> Checked {
-    let mut parts = MAX_TYPE_PARTS;
-    let ty = if ty.fits(&mut parts) { ty } else { Type::Dyn };
+fn expr_with_estimated_size(
+    node: Node,
+    ty: Type,
+    cost: Range,
+    decl: Option<Arc<Decl>>,
+) -> CheckedExpr {
+    let mut parts_left = MAX_TYPE_PARTS;
+    let ty = if ty.fits_within_parts(&mut parts_left) { ty } else { Type::Dyn };
     let declared = decl.as_ref().map(|decl| Range { min: 0, max: decl.max_size });
-    let size = declared.or_else(|| ty.is_scalar().then_some(Range::of(1)));
-    Checked { node, operand: Operand { ty, cost, size, decl, integer: None } }
+    let size = declared.or_else(|| ty.is_scalar().then_some(Range::exactly(1)));
+    CheckedExpr { node, operand: Operand { ty, cost, size, decl, integer_literal: None } }
 }
 
 /// The type of a list's elements; of another type itself.
-fn element(ty: &Type) -> &Type {
+fn innermost_element_type(ty: &Type) -> &Type {
     match ty {
-        Type::List(inner) => element(inner),
+        Type::List(inner) => innermost_element_type(inner),
         other => other,
     }
 }

@@ -5,21 +5,21 @@
 
 use std::collections::BTreeMap;
 
-use super::{Evaluated, Evaluator, insert};
-use crate::estimate::LIST;
-use crate::functions::sort_by;
-use crate::program::{Fold, FoldKind};
+use super::{EvalResult, Evaluator, insert_unique_key};
+use crate::estimate::LIST_COST;
+use crate::functions::sort_list_by_keys;
+use crate::program::{LoopKind, LoopMacro};
 use crate::run::Fault;
 use crate::value::{List, Map, Value};
 
-type Elements<'a> = Box<dyn Iterator<Item = (Value<'a>, Value<'a>)> + 'a>;
+type KeyValuePairs<'a> = Box<dyn Iterator<Item = (Value<'a>, Value<'a>)> + 'a>;
 
 impl<'a> Evaluator<'a, '_> {
-    pub(super) fn fold(&mut self, fold: &'a Fold) -> Evaluated<'a> {
-        let range = self.eval(&fold.range)?;
-        let is_list = matches!(range, Value::List(_));
-        let elements: Elements<'a> =
-            match &range {
+    pub(super) fn eval_loop_macro(&mut self, loop_macro: &'a LoopMacro) -> EvalResult<'a> {
+        let collection = self.eval(&loop_macro.collection)?;
+        let is_list = matches!(collection, Value::List(_));
+        let elements: KeyValuePairs<'a> =
+            match &collection {
                 Value::List(list) => {
                     let list = list.clone();
                     Box::new((0..list.len()).filter_map(move |index| {
@@ -32,35 +32,35 @@ impl<'a> Evaluator<'a, '_> {
                 }
                 _ => return Err(Fault::NoSuchOverload),
             };
-        let outer = self.locals.len();
-        let result = match fold.kind {
-            FoldKind::All => self.quantify(fold, elements, is_list, false),
-            FoldKind::Exists => self.quantify(fold, elements, is_list, true),
-            FoldKind::ExistsOne => self.exists_one(fold, elements, is_list),
-            FoldKind::Map | FoldKind::Filter => self.build_list(fold, elements, is_list),
-            FoldKind::TransformMap | FoldKind::TransformMapEntry => {
-                self.build_map(fold, elements, is_list)
+        let outer_local_count = self.locals.len();
+        let result = match loop_macro.kind {
+            LoopKind::All => self.eval_all_or_exists(loop_macro, elements, is_list, false),
+            LoopKind::Exists => self.eval_all_or_exists(loop_macro, elements, is_list, true),
+            LoopKind::ExistsOne => self.eval_exists_one(loop_macro, elements, is_list),
+            LoopKind::Map | LoopKind::Filter => self.build_list(loop_macro, elements, is_list),
+            LoopKind::TransformMap | LoopKind::TransformMapEntry => {
+                self.build_map(loop_macro, elements, is_list)
             }
-            FoldKind::SortBy => match &range {
-                Value::List(list) => self.sort(fold, list, elements),
+            LoopKind::SortBy => match &collection {
+                Value::List(list) => self.eval_sort_by(loop_macro, list, elements),
                 _ => Err(Fault::NoSuchOverload),
             },
         };
-        self.locals.truncate(outer);
+        self.locals.truncate(outer_local_count);
         result
     }
 
     /// Makes an element the value of the macro's variables, and returns the one that stands
     /// for the element.
-    fn bind(
+    fn bind_loop_variables(
         &mut self,
-        fold: &Fold,
-        outer: usize,
+        loop_macro: &LoopMacro,
+        outer_local_count: usize,
         (key, value): (Value<'a>, Value<'a>),
         is_list: bool,
     ) -> Value<'a> {
-        self.locals.truncate(outer);
-        if fold.pairs {
+        self.locals.truncate(outer_local_count);
+        if loop_macro.has_two_variables {
             self.locals.extend([key.clone(), value]);
             return key;
         }
@@ -69,8 +69,8 @@ impl<'a> Evaluator<'a, '_> {
         element
     }
 
-    fn passes(&mut self, fold: &'a Fold) -> Result<bool, Fault> {
-        let Some(filter) = &fold.filter else { return Ok(true) };
+    fn passes_filter(&mut self, loop_macro: &'a LoopMacro) -> Result<bool, Fault> {
+        let Some(filter) = &loop_macro.filter else { return Ok(true) };
         match self.eval(filter)? {
             Value::Bool(value) => Ok(value),
             _ => Err(Fault::NoSuchOverload),
@@ -78,49 +78,49 @@ impl<'a> Evaluator<'a, '_> {
     }
 
     /// `exists` if `decisive` is true, `all` if it is false.
-    fn quantify(
+    fn eval_all_or_exists(
         &mut self,
-        fold: &'a Fold,
-        elements: Elements<'a>,
+        loop_macro: &'a LoopMacro,
+        elements: KeyValuePairs<'a>,
         is_list: bool,
         decisive: bool,
-    ) -> Evaluated<'a> {
-        let outer = self.locals.len();
-        let condition = if decisive { 3 } else { 2 };
-        let mut fault = None;
+    ) -> EvalResult<'a> {
+        let outer_local_count = self.locals.len();
+        let loop_condition_cost = if decisive { 3 } else { 2 };
+        let mut first_fault = None;
         let mut decided = false;
         for element in elements {
-            self.run.charge(condition)?;
+            self.run.charge(loop_condition_cost)?;
             if decided {
                 break;
             }
             self.run.charge(1)?;
-            self.bind(fold, outer, element, is_list);
-            match self.eval(&fold.body) {
+            self.bind_loop_variables(loop_macro, outer_local_count, element, is_list);
+            match self.eval(&loop_macro.body) {
                 Ok(Value::Bool(value)) => decided = value == decisive,
-                Ok(_) => fault = fault.or(Some(Fault::NoSuchOverload)),
+                Ok(_) => first_fault = first_fault.or(Some(Fault::NoSuchOverload)),
                 Err(limit) if limit.is_limit() => return Err(limit),
-                Err(err) => fault = fault.or(Some(err)),
+                Err(err) => first_fault = first_fault.or(Some(err)),
             }
         }
         self.run.charge(1)?;
-        match fault {
+        match first_fault {
             Some(fault) if !decided => Err(fault),
             _ => Ok(Value::Bool(decided == decisive)),
         }
     }
 
-    fn exists_one(
+    fn eval_exists_one(
         &mut self,
-        fold: &'a Fold,
-        elements: Elements<'a>,
+        loop_macro: &'a LoopMacro,
+        elements: KeyValuePairs<'a>,
         is_list: bool,
-    ) -> Evaluated<'a> {
-        let outer = self.locals.len();
+    ) -> EvalResult<'a> {
+        let outer_local_count = self.locals.len();
         let mut count = 0;
         for element in elements {
-            self.bind(fold, outer, element, is_list);
-            match self.eval(&fold.body)? {
+            self.bind_loop_variables(loop_macro, outer_local_count, element, is_list);
+            match self.eval(&loop_macro.body)? {
                 Value::Bool(true) => {
                     self.run.charge(2)?;
                     count += 1;
@@ -135,28 +135,28 @@ impl<'a> Evaluator<'a, '_> {
 
     fn build_list(
         &mut self,
-        fold: &'a Fold,
-        elements: Elements<'a>,
+        loop_macro: &'a LoopMacro,
+        elements: KeyValuePairs<'a>,
         is_list: bool,
-    ) -> Evaluated<'a> {
-        let outer = self.locals.len();
+    ) -> EvalResult<'a> {
+        let outer_local_count = self.locals.len();
         let mut items = Vec::new();
         for element in elements {
-            let element = self.bind(fold, outer, element, is_list);
-            if !self.passes(fold)? {
+            let element = self.bind_loop_variables(loop_macro, outer_local_count, element, is_list);
+            if !self.passes_filter(loop_macro)? {
                 continue;
             }
-            let item = if fold.kind == FoldKind::Filter {
-                match self.eval(&fold.body)? {
+            let item = if loop_macro.kind == LoopKind::Filter {
+                match self.eval(&loop_macro.body)? {
                     Value::Bool(true) => self.run.charge(1)?,
                     Value::Bool(false) => continue,
                     _ => return Err(Fault::NoSuchOverload),
                 }
                 element
             } else {
-                self.eval(&fold.body)?
+                self.eval(&loop_macro.body)?
             };
-            self.run.charge(LIST + 2)?;
+            self.run.charge(LIST_COST + 2)?;
             self.run.allocate(size_of::<Value<'_>>())?;
             items.push(item);
         }
@@ -166,46 +166,51 @@ impl<'a> Evaluator<'a, '_> {
 
     fn build_map(
         &mut self,
-        fold: &'a Fold,
-        elements: Elements<'a>,
+        loop_macro: &'a LoopMacro,
+        elements: KeyValuePairs<'a>,
         is_list: bool,
-    ) -> Evaluated<'a> {
-        let outer = self.locals.len();
+    ) -> EvalResult<'a> {
+        let outer_local_count = self.locals.len();
         let mut map = BTreeMap::new();
         for element in elements {
-            let key = self.bind(fold, outer, element, is_list);
-            if !self.passes(fold)? {
+            let key = self.bind_loop_variables(loop_macro, outer_local_count, element, is_list);
+            if !self.passes_filter(loop_macro)? {
                 continue;
             }
-            let value = self.eval(&fold.body)?;
+            let value = self.eval(&loop_macro.body)?;
             self.run.allocate(100)?;
-            if fold.kind == FoldKind::TransformMap {
+            if loop_macro.kind == LoopKind::TransformMap {
                 self.run.charge(3)?;
-                insert(&mut self.run, &mut map, &key, value)?;
+                insert_unique_key(&mut self.run, &mut map, &key, value)?;
                 continue;
             }
             self.run.charge(2)?;
             let Value::Map(entries) = value else { return Err(Fault::NoSuchOverload) };
             self.run.allocate(entries.size() * 100)?;
             for (key, value) in entries.entries() {
-                insert(&mut self.run, &mut map, &key, value)?;
+                insert_unique_key(&mut self.run, &mut map, &key, value)?;
             }
         }
         self.run.charge(1)?;
         Ok(Value::Map(Map::new(map)))
     }
 
-    fn sort(&mut self, fold: &'a Fold, list: &List<'a>, elements: Elements<'a>) -> Evaluated<'a> {
-        let outer = self.locals.len();
+    fn eval_sort_by(
+        &mut self,
+        loop_macro: &'a LoopMacro,
+        list: &List<'a>,
+        elements: KeyValuePairs<'a>,
+    ) -> EvalResult<'a> {
+        let outer_local_count = self.locals.len();
         let mut keys = Vec::with_capacity(list.len());
         for element in elements {
-            self.bind(fold, outer, element, true);
-            let key = self.eval(&fold.body)?;
-            self.run.charge(LIST + 2)?;
+            self.bind_loop_variables(loop_macro, outer_local_count, element, true);
+            let key = self.eval(&loop_macro.body)?;
+            self.run.charge(LIST_COST + 2)?;
             self.run.allocate(size_of::<Value<'_>>())?;
             keys.push(key);
         }
         self.run.charge(3)?;
-        sort_by(&mut self.run, list, keys)
+        sort_list_by_keys(&mut self.run, list, keys)
     }
 }

@@ -7,9 +7,11 @@ mod fold;
 
 use std::collections::BTreeMap;
 
-use crate::estimate::{LIST, MAP, MESSAGE, SELECT};
-use crate::functions::{Function, plain_text};
-use crate::program::{Index, ListItem, MapEntry, MessageNode, Node, OptionalMap, Select};
+use crate::estimate::{LIST_COST, MAP_COST, MESSAGE_COST, SELECT_COST};
+use crate::functions::{Function, scalar_to_string};
+use crate::program::{
+    FieldSelection, IndexAccess, ListItem, MapEntry, MessageNode, Node, OptionalMapMacro,
+};
 use crate::run::{Fault, Run};
 use crate::value::{Key, Map, Value};
 
@@ -20,76 +22,76 @@ pub(crate) struct Evaluator<'a, 'i> {
     pub(crate) run: Run,
 }
 
-pub(crate) type Evaluated<'a> = Result<Value<'a>, Fault>;
+pub(crate) type EvalResult<'a> = Result<Value<'a>, Fault>;
 
 impl<'a, 'i> Evaluator<'a, 'i> {
     pub(crate) fn new(inputs: &'i [Value<'a>], run: Run) -> Self {
         Evaluator { inputs, locals: Vec::new(), run }
     }
 
-    pub(crate) fn eval(&mut self, node: &'a Node) -> Evaluated<'a> {
-        let memory = self.run.memory;
+    pub(crate) fn eval(&mut self, node: &'a Node) -> EvalResult<'a> {
+        let memory_before = self.run.memory;
         // Literals cost nothing, but a loop can go over thousands.
         self.run.work(4)?;
-        let value = self.step(node)?;
+        let value = self.eval_by_node_kind(node)?;
         // What a number or a truth value was computed from is free again.
         if value.is_scalar() {
-            self.run.memory = memory;
+            self.run.memory = memory_before;
         } else {
-            value.admit(&mut self.run)?;
+            value.check_depth_and_charge(&mut self.run)?;
         }
         Ok(value)
     }
 
     /// Each arm is a call, so that the frame of this recursive function is small.
-    fn step(&mut self, node: &'a Node) -> Evaluated<'a> {
+    fn eval_by_node_kind(&mut self, node: &'a Node) -> EvalResult<'a> {
         match node {
-            Node::Constant(constant) => Ok(constant.value()),
-            Node::Variable(index) => self.variable(self.inputs.get(*index).cloned()),
-            Node::Local(place) => self.variable(self.locals.get(*place).cloned()),
-            Node::Select(select) => self.select(select),
-            Node::Has(select) => self.has(select),
-            Node::Index(index) => self.index(index),
-            Node::And(terms) => self.logic(terms, false),
-            Node::Or(terms) => self.logic(terms, true),
-            Node::If(nodes) => self.conditional(nodes),
-            Node::List(items) => self.list(items),
-            Node::Map(entries) => self.map(entries),
-            Node::Message(message) => self.message(message),
-            Node::Call(function, args) => self.call(function, args),
-            Node::Dispatch(functions, args) => self.dispatch(functions, args),
-            Node::Fold(fold) => self.fold(fold),
-            Node::OptionalMap(map) => self.optional_map(map),
-            Node::OptionalOr { operands, unwrap } => self.optional_or(operands, *unwrap),
+            Node::Constant(constant) => Ok(constant.as_value()),
+            Node::Variable(index) => self.charge_variable_read(self.inputs.get(*index).cloned()),
+            Node::Local(index) => self.charge_variable_read(self.locals.get(*index).cloned()),
+            Node::Select(select) => self.eval_field_selection(select),
+            Node::Has(select) => self.eval_has_macro(select),
+            Node::Index(index) => self.eval_index_access(index),
+            Node::And(terms) => self.eval_logical_terms(terms, false),
+            Node::Or(terms) => self.eval_logical_terms(terms, true),
+            Node::If(nodes) => self.eval_conditional(nodes),
+            Node::List(items) => self.eval_list_literal(items),
+            Node::Map(entries) => self.eval_map_literal(entries),
+            Node::Message(message) => self.eval_message_literal(message),
+            Node::Call(function, args) => self.eval_call(function, args),
+            Node::Dispatch(functions, args) => self.call_first_matching_function(functions, args),
+            Node::Loop(loop_macro) => self.eval_loop_macro(loop_macro),
+            Node::OptionalMap(map) => self.eval_optional_map_macro(map),
+            Node::OptionalOr { operands, unwrap } => self.eval_optional_or(operands, *unwrap),
         }
     }
 
-    fn variable(&mut self, value: Option<Value<'a>>) -> Evaluated<'a> {
-        self.run.charge(SELECT)?;
+    fn charge_variable_read(&mut self, value: Option<Value<'a>>) -> EvalResult<'a> {
+        self.run.charge(SELECT_COST)?;
         self.run.work(5)?;
         value.ok_or_else(|| Fault::new("no such attribute"))
     }
 
     /// Evaluates a node that is free of charge if it only reads data.
-    fn eval_free(&mut self, node: &'a Node) -> Evaluated<'a> {
-        let cost = self.run.cost();
+    fn eval_with_free_reads(&mut self, node: &'a Node) -> EvalResult<'a> {
+        let cost_before = self.run.cost();
         let value = self.eval(node);
-        if node.is_attribute() {
-            self.run.refund_to(cost);
+        if node.only_reads_data() {
+            self.run.reset_cost_to(cost_before);
         }
         value
     }
 
-    fn select(&mut self, select: &'a Select) -> Evaluated<'a> {
+    fn eval_field_selection(&mut self, select: &'a FieldSelection) -> EvalResult<'a> {
         let operand = self.eval(&select.operand)?;
-        self.run.charge(SELECT)?;
+        self.run.charge(SELECT_COST)?;
         self.run.work(30 + select.field.len() / 16)?;
         let (operand, optional) = match operand {
             Value::Optional(None) => return Ok(Value::Optional(None)),
             Value::Optional(Some(inner)) => ((*inner).clone(), true),
             operand => (operand, select.optional),
         };
-        match Self::field(&operand, &select.field)? {
+        match Self::look_up_field(&operand, &select.field)? {
             Some(value) if optional => Ok(Value::some(value)),
             Some(value) => Ok(value),
             None if optional => Ok(Value::Optional(None)),
@@ -97,7 +99,7 @@ impl<'a, 'i> Evaluator<'a, 'i> {
         }
     }
 
-    fn has(&mut self, select: &'a Select) -> Evaluated<'a> {
+    fn eval_has_macro(&mut self, select: &'a FieldSelection) -> EvalResult<'a> {
         let operand = self.eval(&select.operand)?;
         self.run.work(30 + select.field.len() / 16)?;
         let operand = match operand {
@@ -105,23 +107,23 @@ impl<'a, 'i> Evaluator<'a, 'i> {
             Value::Optional(Some(inner)) => (*inner).clone(),
             operand => operand,
         };
-        Ok(Value::Bool(Self::field(&operand, &select.field)?.is_some()))
+        Ok(Value::Bool(Self::look_up_field(&operand, &select.field)?.is_some()))
     }
 
     /// A field of a value. `null` and scalars have none, so `has(oldObject.spec)` is false
     /// for a creation.
-    fn field(operand: &Value<'a>, name: &'a str) -> Result<Option<Value<'a>>, Fault> {
+    fn look_up_field(operand: &Value<'a>, name: &'a str) -> Result<Option<Value<'a>>, Fault> {
         match operand {
-            Value::Map(map) => map.field(name),
+            Value::Map(map) => map.get_field(name),
             Value::List(_) => Err(Fault::NoSuchOverload),
             _ => Ok(None),
         }
     }
 
-    fn index(&mut self, index: &'a Index) -> Evaluated<'a> {
+    fn eval_index_access(&mut self, index: &'a IndexAccess) -> EvalResult<'a> {
         let operand = self.eval(&index.operand)?;
-        let key = self.eval_free(&index.key)?;
-        self.run.charge(SELECT)?;
+        let key = self.eval_with_free_reads(&index.key)?;
+        self.run.charge(SELECT_COST)?;
         self.run.work(30 + key.comparison_work())?;
         let (operand, optional) = match operand {
             Value::Optional(None) => return Ok(Value::Optional(None)),
@@ -138,7 +140,9 @@ impl<'a, 'i> Evaluator<'a, 'i> {
             }
             Value::Map(map) => map.get(&key).ok_or_else(|| match &key {
                 Value::Text(name) => Fault::no_such_key(name),
-                key => Fault::no_such_key(plain_text(key).as_deref().unwrap_or(key.type_name())),
+                key => {
+                    Fault::no_such_key(scalar_to_string(key).as_deref().unwrap_or(key.type_name()))
+                }
             }),
             _ => Err(Fault::NoSuchOverload),
         };
@@ -150,30 +154,37 @@ impl<'a, 'i> Evaluator<'a, 'i> {
     }
 
     /// `&&` if `decisive` is false, `||` if it is true.
-    fn logic(&mut self, terms: &'a [Node], decisive: bool) -> Evaluated<'a> {
-        let mut fault = None;
+    fn eval_logical_terms(&mut self, terms: &'a [Node], decisive: bool) -> EvalResult<'a> {
+        let mut first_fault = None;
         for term in terms {
             match self.eval(term) {
                 Ok(Value::Bool(value)) if value == decisive => return Ok(Value::Bool(decisive)),
                 Ok(Value::Bool(_)) => {}
-                Ok(_) => fault = fault.or(Some(Fault::NoSuchOverload)),
+                Ok(_) => first_fault = first_fault.or(Some(Fault::NoSuchOverload)),
                 Err(limit) if limit.is_limit() => return Err(limit),
-                Err(err) => fault = fault.or(Some(err)),
+                Err(err) => first_fault = first_fault.or(Some(err)),
             }
         }
-        fault.map_or(Ok(Value::Bool(!decisive)), Err)
+        match first_fault {
+            Some(fault) => Err(fault),
+            None => Ok(Value::Bool(!decisive)),
+        }
     }
 
-    fn conditional(&mut self, nodes: &'a [Node; 3]) -> Evaluated<'a> {
-        let [condition, yes, no] = nodes;
+    fn eval_conditional(&mut self, nodes: &'a [Node; 3]) -> EvalResult<'a> {
+        let [condition, if_true, if_false] = nodes;
         match self.eval(condition)? {
-            Value::Bool(value) => self.eval_free(if value { yes } else { no }),
+            Value::Bool(value) => self.eval_with_free_reads(if value { if_true } else { if_false }),
             _ => Err(Fault::NoSuchOverload),
         }
     }
 
     /// The value of an element, or what is in it for `?element`.
-    fn element(&mut self, node: &'a Node, optional: bool) -> Result<Option<Value<'a>>, Fault> {
+    fn eval_literal_element(
+        &mut self,
+        node: &'a Node,
+        optional: bool,
+    ) -> Result<Option<Value<'a>>, Fault> {
         let value = self.eval(node)?;
         match value {
             Value::Optional(inner) if optional => Ok(inner.map(|inner| (*inner).clone())),
@@ -182,43 +193,45 @@ impl<'a, 'i> Evaluator<'a, 'i> {
         }
     }
 
-    fn list(&mut self, items: &'a [ListItem]) -> Evaluated<'a> {
-        self.run.charge(LIST)?;
+    fn eval_list_literal(&mut self, items: &'a [ListItem]) -> EvalResult<'a> {
+        self.run.charge(LIST_COST)?;
         let mut values = Vec::with_capacity(items.len());
         for item in items {
-            values.extend(self.element(&item.value, item.optional)?);
+            values.extend(self.eval_literal_element(&item.value, item.optional)?);
         }
         Value::list(&mut self.run, values)
     }
 
-    fn map(&mut self, entries: &'a [MapEntry]) -> Evaluated<'a> {
+    fn eval_map_literal(&mut self, entries: &'a [MapEntry]) -> EvalResult<'a> {
         let is_constant = entries.iter().all(|entry| {
             matches!((&entry.key, &entry.value), (Node::Constant(_), Node::Constant(_)))
         });
-        self.run.charge(if is_constant { 0 } else { MAP })?;
+        self.run.charge(if is_constant { 0 } else { MAP_COST })?;
         self.run.allocate(entries.len() * 100)?;
         let mut map = BTreeMap::new();
         for entry in entries {
             let key = self.eval(&entry.key)?;
-            let Some(value) = self.element(&entry.value, entry.optional)? else { continue };
-            insert(&mut self.run, &mut map, &key, value)?;
+            let Some(value) = self.eval_literal_element(&entry.value, entry.optional)? else {
+                continue;
+            };
+            insert_unique_key(&mut self.run, &mut map, &key, value)?;
         }
         Ok(Value::Map(Map::new(map)))
     }
 
-    fn message(&mut self, message: &'a MessageNode) -> Evaluated<'a> {
-        self.run.charge(MESSAGE)?;
+    fn eval_message_literal(&mut self, message: &'a MessageNode) -> EvalResult<'a> {
+        self.run.charge(MESSAGE_COST)?;
         self.run.allocate(message.fields.len() * 100)?;
         let mut fields = BTreeMap::new();
         for (name, value, optional) in &message.fields {
-            if let Some(value) = self.element(value, *optional)? {
+            if let Some(value) = self.eval_literal_element(value, *optional)? {
                 fields.insert(&**name, value);
             }
         }
-        Ok(Value::Map(Map::message(&message.name, fields)))
+        Ok(Value::Map(Map::new_message(&message.name, fields)))
     }
 
-    fn call(&mut self, function: &'static Function, args: &'a [Node]) -> Evaluated<'a> {
+    fn eval_call(&mut self, function: &'static Function, args: &'a [Node]) -> EvalResult<'a> {
         self.run.work(10)?;
         match args {
             [] => (function.body)(&mut self.run, &[]),
@@ -237,19 +250,23 @@ impl<'a, 'i> Evaluator<'a, 'i> {
         }
     }
 
-    fn dispatch(&mut self, functions: &[&'static Function], args: &'a [Node]) -> Evaluated<'a> {
+    fn call_first_matching_function(
+        &mut self,
+        functions: &[&'static Function],
+        args: &'a [Node],
+    ) -> EvalResult<'a> {
         let args = args.iter().map(|arg| self.eval(arg)).collect::<Result<Vec<_>, _>>()?;
         for function in functions {
-            let cost = self.run.cost();
+            let cost_before = self.run.cost();
             match (function.body)(&mut self.run, &args) {
-                Err(Fault::NoSuchOverload) => self.run.refund_to(cost),
+                Err(Fault::NoSuchOverload) => self.run.reset_cost_to(cost_before),
                 result => return result,
             }
         }
         Err(Fault::NoSuchOverload)
     }
 
-    fn optional_map(&mut self, map: &'a OptionalMap) -> Evaluated<'a> {
+    fn eval_optional_map_macro(&mut self, map: &'a OptionalMapMacro) -> EvalResult<'a> {
         let Value::Optional(inner) = self.eval(&map.optional)? else {
             return Err(Fault::NoSuchOverload);
         };
@@ -263,7 +280,7 @@ impl<'a, 'i> Evaluator<'a, 'i> {
         if map.flat { value } else { Ok(Value::some(value?)) }
     }
 
-    fn optional_or(&mut self, operands: &'a [Node; 2], unwrap: bool) -> Evaluated<'a> {
+    fn eval_optional_or(&mut self, operands: &'a [Node; 2], unwrap: bool) -> EvalResult<'a> {
         match self.eval(&operands[0])? {
             Value::Optional(Some(inner)) if unwrap => Ok((*inner).clone()),
             value @ Value::Optional(Some(_)) => Ok(value),
@@ -274,7 +291,7 @@ impl<'a, 'i> Evaluator<'a, 'i> {
 }
 
 /// Adds an entry to a new map, whose keys have to differ.
-fn insert<'a>(
+fn insert_unique_key<'a>(
     run: &mut Run,
     map: &mut BTreeMap<Key<'a>, Value<'a>>,
     key: &Value<'a>,

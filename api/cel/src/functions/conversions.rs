@@ -4,7 +4,9 @@ use std::rc::Rc;
 
 use super::Sig::{A, Bool, Bytes, Double, Duration, Dyn, Int, Text, Timestamp, Type, Uint};
 use super::{Function, Sig, global, method};
-use crate::estimate::{CHARACTER, from_bytes, scaled, to_bytes};
+use crate::estimate::{
+    CHARACTER_COST, estimate_bytes_to_text, estimate_text_to_bytes, scale_rounding_up,
+};
 use crate::run::{Fault, Run};
 use crate::value::{Shared, Value, time};
 
@@ -21,7 +23,7 @@ pub(super) const FUNCTIONS: &[Function] = &[
             method(&[Sig::List(&A)], Int),
             method(&[Sig::Map(&A, &Sig::B)], Int),
         ],
-        body: size,
+        body: size_of_value,
     },
     Function { name: "type", overloads: &[global(&[A], Type)], body: type_of },
     Function {
@@ -69,7 +71,7 @@ pub(super) const FUNCTIONS: &[Function] = &[
             global(&[Int], Text),
             global(&[Uint], Text),
             global(&[Double], Text),
-            global(&[Bytes], Text).costs(from_bytes),
+            global(&[Bytes], Text).costs(estimate_bytes_to_text),
             global(&[Timestamp], Text),
             global(&[Duration], Text),
         ],
@@ -77,7 +79,7 @@ pub(super) const FUNCTIONS: &[Function] = &[
     },
     Function {
         name: "bytes",
-        overloads: &[global(&[Bytes], Bytes), global(&[Text], Bytes).costs(to_bytes)],
+        overloads: &[global(&[Bytes], Bytes), global(&[Text], Bytes).costs(estimate_text_to_bytes)],
         body: text_to_bytes,
     },
     Function {
@@ -97,7 +99,7 @@ pub(super) const FUNCTIONS: &[Function] = &[
     Function { name: "dyn", overloads: &[global(&[A], Dyn)], body: to_dyn },
 ];
 
-fn size<'a>(run: &mut Run, args: &[Value<'a>]) -> Result<Value<'a>, Fault> {
+fn size_of_value<'a>(run: &mut Run, args: &[Value<'a>]) -> Result<Value<'a>, Fault> {
     run.charge(1)?;
     match args {
         [value @ (Value::Text(_) | Value::Bytes(_) | Value::List(_) | Value::Map(_))] => {
@@ -119,10 +121,10 @@ fn to_dyn<'a>(run: &mut Run, args: &[Value<'a>]) -> Result<Value<'a>, Fault> {
     args.first().cloned().ok_or(Fault::NoSuchOverload)
 }
 
-fn failed(value: &Value<'_>, to: &str) -> Fault {
+fn conversion_error(value: &Value<'_>, target_type: &str) -> Fault {
     let text = value.as_str().unwrap_or_default();
     let start: String = text.chars().take(100).collect();
-    Fault::new(format!("type conversion error from '{start}' to '{to}'"))
+    Fault::new(format!("type conversion error from '{start}' to '{target_type}'"))
 }
 
 fn to_bool<'a>(run: &mut Run, args: &[Value<'a>]) -> Result<Value<'a>, Fault> {
@@ -132,7 +134,7 @@ fn to_bool<'a>(run: &mut Run, args: &[Value<'a>]) -> Result<Value<'a>, Fault> {
         [value @ Value::Text(text)] => match &**text {
             "1" | "t" | "T" | "true" | "TRUE" | "True" => Ok(Value::Bool(true)),
             "0" | "f" | "F" | "false" | "FALSE" | "False" => Ok(Value::Bool(false)),
-            _ => Err(failed(value, "bool")),
+            _ => Err(conversion_error(value, "bool")),
         },
         _ => Err(Fault::NoSuchOverload),
     }
@@ -151,7 +153,7 @@ fn to_int<'a>(run: &mut Run, args: &[Value<'a>]) -> Result<Value<'a>, Fault> {
         [Value::Double(_)] => Err(overflow()),
         [value @ Value::Text(text)] => {
             run.work(text.len())?;
-            text.parse().map(Value::Int).map_err(|_| failed(value, "int"))
+            text.parse().map(Value::Int).map_err(|_| conversion_error(value, "int"))
         }
         [Value::Timestamp(time)] => Ok(Value::Int(time.as_second())),
         _ => Err(Fault::NoSuchOverload),
@@ -170,7 +172,7 @@ fn to_uint<'a>(run: &mut Run, args: &[Value<'a>]) -> Result<Value<'a>, Fault> {
         [Value::Double(_)] => Err(overflow()),
         [value @ Value::Text(text)] => {
             run.work(text.len())?;
-            text.parse().map(Value::Uint).map_err(|_| failed(value, "uint"))
+            text.parse().map(Value::Uint).map_err(|_| conversion_error(value, "uint"))
         }
         _ => Err(Fault::NoSuchOverload),
     }
@@ -184,7 +186,7 @@ fn to_double<'a>(run: &mut Run, args: &[Value<'a>]) -> Result<Value<'a>, Fault> 
         [Value::Uint(value)] => Ok(Value::Double(*value as f64)),
         [value @ Value::Text(text)] => {
             run.work(text.len() * 2)?;
-            text.parse().map(Value::Double).map_err(|_| failed(value, "double"))
+            text.parse().map(Value::Double).map_err(|_| conversion_error(value, "double"))
         }
         _ => Err(Fault::NoSuchOverload),
     }
@@ -193,7 +195,7 @@ fn to_double<'a>(run: &mut Run, args: &[Value<'a>]) -> Result<Value<'a>, Fault> 
 fn to_text<'a>(run: &mut Run, args: &[Value<'a>]) -> Result<Value<'a>, Fault> {
     match args {
         [Value::Bytes(bytes)] => {
-            run.charge(scaled(bytes.len() as u64, CHARACTER))?;
+            run.charge(scale_rounding_up(bytes.len() as u64, CHARACTER_COST))?;
             run.allocate(bytes.len())?;
             match std::str::from_utf8(bytes) {
                 Ok(text) => Ok(Value::Text(Shared::Owned(text.into()))),
@@ -206,7 +208,7 @@ fn to_text<'a>(run: &mut Run, args: &[Value<'a>]) -> Result<Value<'a>, Fault> {
         }
         [value] => {
             run.charge(1)?;
-            let text = plain_text(value).ok_or(Fault::NoSuchOverload)?;
+            let text = scalar_to_string(value).ok_or(Fault::NoSuchOverload)?;
             Value::new_text(run, &text)
         }
         _ => Err(Fault::NoSuchOverload),
@@ -214,12 +216,12 @@ fn to_text<'a>(run: &mut Run, args: &[Value<'a>]) -> Result<Value<'a>, Fault> {
 }
 
 /// Text of a value of fixed size.
-pub(crate) fn plain_text(value: &Value<'_>) -> Option<String> {
+pub(crate) fn scalar_to_string(value: &Value<'_>) -> Option<String> {
     Some(match value {
         Value::Bool(value) => value.to_string(),
         Value::Int(value) => value.to_string(),
         Value::Uint(value) => value.to_string(),
-        Value::Double(value) => double_text(*value),
+        Value::Double(value) => format_double_like_go(*value),
         Value::Timestamp(value) => value.to_string(),
         Value::Duration(value) => time::format_duration(*value),
         _ => return None,
@@ -228,7 +230,7 @@ pub(crate) fn plain_text(value: &Value<'_>) -> Option<String> {
 
 /// The shortest text that reads back as this number; large and small ones have an
 /// exponent of at least two digits, as in Go.
-fn double_text(value: f64) -> String {
+fn format_double_like_go(value: f64) -> String {
     if value.is_nan() {
         return "NaN".into();
     }
@@ -268,7 +270,7 @@ fn to_duration<'a>(run: &mut Run, args: &[Value<'a>]) -> Result<Value<'a>, Fault
             run.work(text.len() * 20)?;
             time::parse_duration(text)
                 .map(Value::Duration)
-                .ok_or_else(|| failed(value, "google.protobuf.Duration"))
+                .ok_or_else(|| conversion_error(value, "google.protobuf.Duration"))
         }
         _ => Err(Fault::NoSuchOverload),
     }
@@ -281,12 +283,15 @@ fn to_timestamp<'a>(run: &mut Run, args: &[Value<'a>]) -> Result<Value<'a>, Faul
         [Value::Int(seconds)] => jiff::Timestamp::from_second(*seconds)
             .map(Value::Timestamp)
             .map_err(|_| Fault::new("timestamp overflow")),
-        // Dates alone are data of the format `date`, not literals.
-        [value @ Value::Text(text)] => Some(&**text)
-            .filter(|text| text.len() > 10 && text.len() < 100)
-            .and_then(time::parse_timestamp)
-            .map(Value::Timestamp)
-            .ok_or_else(|| failed(value, "google.protobuf.Timestamp")),
+        [value @ Value::Text(text)] => {
+            // Reject a date without a time, such as `2006-01-02`. Such a date is valid only in
+            // input data with the schema format `date`.
+            let has_valid_length = text.len() > 10 && text.len() < 100;
+            if has_valid_length && let Some(timestamp) = time::parse_timestamp(text) {
+                return Ok(Value::Timestamp(timestamp));
+            }
+            Err(conversion_error(value, "google.protobuf.Timestamp"))
+        }
         _ => Err(Fault::NoSuchOverload),
     }
 }

@@ -2,16 +2,16 @@
 
 use std::fmt::Write;
 
-use super::conversions::plain_text;
+use super::conversions::scalar_to_string;
 use crate::run::{Fault, Run};
 use crate::value::{Shared, Value};
 
 /// Digits behind the point when the verb names none.
-const DIGITS: usize = 6;
+const DEFAULT_PRECISION: usize = 6;
 /// Most digits behind the point, so that a short template has a short result.
-const MAX_DIGITS: usize = 100;
+const MAX_PRECISION: usize = 100;
 
-pub(super) fn format<'a>(run: &mut Run, args: &[Value<'a>]) -> Result<Value<'a>, Fault> {
+pub(super) fn format_template<'a>(run: &mut Run, args: &[Value<'a>]) -> Result<Value<'a>, Fault> {
     let [Value::Text(template), Value::List(list)] = args else {
         return Err(Fault::NoSuchOverload);
     };
@@ -19,7 +19,7 @@ pub(super) fn format<'a>(run: &mut Run, args: &[Value<'a>]) -> Result<Value<'a>,
     run.allocate(template.len())?;
     let mut out = String::with_capacity(template.len());
     let mut rest = &**template;
-    let mut next = 0;
+    let mut next_argument = 0;
     while let Some((plain, after)) = rest.split_once('%') {
         out.push_str(plain);
         if let Some(after) = after.strip_prefix('%') {
@@ -27,32 +27,33 @@ pub(super) fn format<'a>(run: &mut Run, args: &[Value<'a>]) -> Result<Value<'a>,
             rest = after;
             continue;
         }
-        let (digits, after) = precision(after)?;
+        let (digits, after) = parse_precision(after)?;
         let verb = after.chars().next();
         let verb = verb.ok_or_else(|| Fault::new("unexpected end of string"))?;
         rest = &after[verb.len_utf8()..];
-        let value =
-            list.get(next).ok_or_else(|| Fault::new(format!("index {next} out of range")))?;
-        next += 1;
-        let before = out.len();
-        write_value(run, &mut out, &value, verb, digits)?;
-        run.allocate(out.len() - before)?;
+        let value = list
+            .get(next_argument)
+            .ok_or_else(|| Fault::new(format!("index {next_argument} out of range")))?;
+        next_argument += 1;
+        let length_before = out.len();
+        write_formatted_value(run, &mut out, &value, verb, digits)?;
+        run.allocate(out.len() - length_before)?;
     }
     out.push_str(rest);
     Ok(Value::Text(Shared::Owned(out.into())))
 }
 
 /// The digits behind the point of a verb such as `%.2f`.
-fn precision(text: &str) -> Result<(usize, &str), Fault> {
-    let Some(text) = text.strip_prefix('.') else { return Ok((DIGITS, text)) };
+fn parse_precision(text: &str) -> Result<(usize, &str), Fault> {
+    let Some(text) = text.strip_prefix('.') else { return Ok((DEFAULT_PRECISION, text)) };
     let end = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
     match text[..end].parse() {
-        Ok(digits) if digits <= MAX_DIGITS => Ok((digits, &text[end..])),
+        Ok(digits) if digits <= MAX_PRECISION => Ok((digits, &text[end..])),
         _ => Err(Fault::new("error while converting precision to integer")),
     }
 }
 
-fn write_value(
+fn write_formatted_value(
     run: &mut Run,
     out: &mut String,
     value: &Value<'_>,
@@ -65,18 +66,18 @@ fn write_value(
     };
     // Writing to a string cannot fail.
     let _ = match (verb, value) {
-        ('s', _) => return write_plain(run, out, value, false),
+        ('s', _) => return write_value_as_string(run, out, value, false),
         ('d', Value::Int(value)) => write!(out, "{value}"),
         ('d', Value::Uint(value)) => write!(out, "{value}"),
         ('d', _) => return refuse("decimal clause can only be used on integers"),
-        ('f' | 'e', _) => match number(value) {
-            Some(number) if !number.is_finite() => write!(out, "{}", special(number)),
+        ('f' | 'e', _) => match value_as_double(value) {
+            Some(number) if !number.is_finite() => write!(out, "{}", non_finite_symbol(number)),
             Some(number) if verb == 'f' => {
-                out.push_str(&grouped(&format!("{number:.digits$}")));
+                out.push_str(&add_thousands_separators(&format!("{number:.digits$}")));
                 Ok(())
             }
             Some(number) => {
-                out.push_str(&scientific(number, digits));
+                out.push_str(&format_scientific(number, digits));
                 Ok(())
             }
             None => return refuse("this clause can only be used on doubles"),
@@ -90,7 +91,7 @@ fn write_value(
         ('o', Value::Int(value)) => write!(out, "{value:o}"),
         ('o', Value::Uint(value)) => write!(out, "{value:o}"),
         ('o', _) => return refuse("octal clause can only be used on integers"),
-        ('x' | 'X', _) => match hex(run, value)? {
+        ('x' | 'X', _) => match format_as_hex(run, value)? {
             Some(hex) if verb == 'X' => write!(out, "{}", hex.to_uppercase()),
             Some(hex) => write!(out, "{hex}"),
             None => {
@@ -103,7 +104,7 @@ fn write_value(
 }
 
 /// A double, or the text of one that has no literal.
-fn number(value: &Value<'_>) -> Option<f64> {
+fn value_as_double(value: &Value<'_>) -> Option<f64> {
     match value {
         Value::Double(value) => Some(*value),
         Value::Text(text) => match &**text {
@@ -116,7 +117,7 @@ fn number(value: &Value<'_>) -> Option<f64> {
     }
 }
 
-fn special(number: f64) -> &'static str {
+fn non_finite_symbol(number: f64) -> &'static str {
     if number.is_nan() {
         "NaN"
     } else if number > 0.0 {
@@ -126,7 +127,7 @@ fn special(number: f64) -> &'static str {
     }
 }
 
-fn hex(run: &mut Run, value: &Value<'_>) -> Result<Option<String>, Fault> {
+fn format_as_hex(run: &mut Run, value: &Value<'_>) -> Result<Option<String>, Fault> {
     let bytes: &[u8] = match value {
         Value::Int(value) if *value < 0 => return Ok(Some(format!("-{:x}", value.unsigned_abs()))),
         Value::Int(value) => return Ok(Some(format!("{value:x}"))),
@@ -136,17 +137,22 @@ fn hex(run: &mut Run, value: &Value<'_>) -> Result<Option<String>, Fault> {
         _ => return Ok(None),
     };
     run.allocate(bytes.len() * 4)?;
-    Ok(Some(bytes.iter().fold(String::with_capacity(bytes.len() * 2), |mut hex, byte| {
+    let mut hex = String::with_capacity(bytes.len() * 2);
+    for byte in bytes {
         let _ = write!(hex, "{byte:02x}");
-        hex
-    })))
+    }
+    Ok(Some(hex))
 }
 
 /// Puts commas between thousands, as upstream's locale does.
-fn grouped(number: &str) -> String {
+fn add_thousands_separators(number: &str) -> String {
     let digits = number.trim_start_matches('-');
-    let (whole, fraction) = digits.split_once('.').map_or((digits, None), |(a, b)| (a, Some(b)));
-    let mut out = String::from(if digits.len() < number.len() { "-" } else { "" });
+    let is_negative = digits.len() < number.len();
+    let (whole, fraction) = match digits.split_once('.') {
+        Some((whole, fraction)) => (whole, Some(fraction)),
+        None => (digits, None),
+    };
+    let mut out = String::from(if is_negative { "-" } else { "" });
     for (index, digit) in whole.chars().enumerate() {
         if index > 0 && (whole.len() - index) % 3 == 0 {
             out.push(',');
@@ -161,7 +167,7 @@ fn grouped(number: &str) -> String {
 }
 
 /// `3.140000 × 10⁰⁰`
-fn scientific(number: f64, digits: usize) -> String {
+fn format_scientific(number: f64, digits: usize) -> String {
     let text = format!("{number:.digits$e}");
     let (mantissa, exponent) = text.split_once('e').unwrap_or((&text, "0"));
     let exponent: i32 = exponent.parse().unwrap_or_default();
@@ -178,17 +184,17 @@ fn scientific(number: f64, digits: usize) -> String {
 }
 
 /// Text of a value. Inside lists and maps it is written as a literal.
-fn write_plain(
+fn write_value_as_string(
     run: &mut Run,
     out: &mut String,
     value: &Value<'_>,
-    literal: bool,
+    as_literal: bool,
 ) -> Result<(), Fault> {
     run.work(20)?;
-    let before = out.len();
+    let length_before = out.len();
     match value {
         Value::Null => out.push_str("null"),
-        Value::Text(text) if literal => {
+        Value::Text(text) if as_literal => {
             run.allocate(text.len() * 2)?;
             let _ = write!(out, "{:?}", &**text);
         }
@@ -199,24 +205,24 @@ fn write_plain(
         Value::Bytes(bytes) => {
             run.allocate(bytes.len())?;
             let text = String::from_utf8_lossy(bytes);
-            let _ = if literal { write!(out, "b{text:?}") } else { write!(out, "{text}") };
+            let _ = if as_literal { write!(out, "b{text:?}") } else { write!(out, "{text}") };
         }
         Value::Type(name) => out.push_str(name),
-        Value::Double(value) if literal => {
+        Value::Double(value) if as_literal => {
             let _ = write!(out, "{value:.6}");
         }
-        Value::Timestamp(value) if literal => {
+        Value::Timestamp(value) if as_literal => {
             let _ = write!(out, "timestamp(\"{value}\")");
         }
-        Value::Duration(_) if literal => {
-            let _ = write!(out, "duration(\"{}\")", plain_text(value).unwrap_or_default());
+        Value::Duration(_) if as_literal => {
+            let _ = write!(out, "duration(\"{}\")", scalar_to_string(value).unwrap_or_default());
         }
         Value::List(list) => {
             run.allocate(2 + list.len() * 2)?;
             out.push('[');
             for (index, item) in list.iter().enumerate() {
                 out.push_str(if index > 0 { ", " } else { "" });
-                write_plain(run, out, &item, true)?;
+                write_value_as_string(run, out, &item, true)?;
             }
             out.push(']');
         }
@@ -225,16 +231,16 @@ fn write_plain(
             let mut entries = Vec::with_capacity(map.size());
             for (key, value) in map.entries() {
                 let mut entry = String::new();
-                write_plain(run, &mut entry, &key, true)?;
+                write_value_as_string(run, &mut entry, &key, true)?;
                 entry.push(':');
-                write_plain(run, &mut entry, &value, true)?;
+                write_value_as_string(run, &mut entry, &value, true)?;
                 run.work(entry.len() / 4)?;
                 entries.push(entry);
             }
             entries.sort();
             let _ = write!(out, "{{{}}}", entries.join(", "));
         }
-        _ => match plain_text(value) {
+        _ => match scalar_to_string(value) {
             Some(text) => out.push_str(&text),
             None => {
                 let name = value.type_name();
@@ -247,7 +253,7 @@ fn write_plain(
         },
     }
     if value.is_scalar() || matches!(value, Value::Type(_)) {
-        run.allocate(out.len() - before)?;
+        run.allocate(out.len() - length_before)?;
     }
     Ok(())
 }

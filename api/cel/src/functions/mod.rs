@@ -17,8 +17,8 @@ mod strings;
 mod time;
 mod urls;
 
-pub(crate) use conversions::plain_text;
-pub(crate) use lists::sort_by;
+pub(crate) use conversions::scalar_to_string;
+pub(crate) use lists::sort_list_by_keys;
 
 use crate::estimate::{Estimate, unit};
 use crate::run::{Fault, Run};
@@ -26,7 +26,7 @@ use crate::types::Type;
 use crate::value::Value;
 
 /// The libraries that every environment has.
-pub(crate) static STANDARD: &[&[Function]] = &[
+pub(crate) static STANDARD_LIBRARIES: &[&[Function]] = &[
     operators::FUNCTIONS,
     conversions::FUNCTIONS,
     strings::FUNCTIONS,
@@ -121,48 +121,50 @@ impl Overload {
     }
 
     /// The type of the result, if it takes arguments of these types.
-    pub(crate) fn accept<'t>(
+    pub(crate) fn result_type_for_arguments<'t>(
         &self,
-        method: bool,
+        is_method: bool,
         args: impl ExactSizeIterator<Item = &'t Type>,
     ) -> Option<Type> {
-        if self.method != method || self.args.len() != args.len() {
+        if self.method != is_method || self.args.len() != args.len() {
             return None;
         }
-        let mut bound = [None, None];
-        let accepted = args.zip(self.args).all(|(ty, sig)| sig.accepts(ty, &mut bound));
-        accepted.then(|| self.result.resolve(&bound))
+        let mut bindings = [None, None];
+        let accepted = args.zip(self.args).all(|(ty, sig)| sig.match_and_bind(ty, &mut bindings));
+        accepted.then(|| self.result.concrete_type(&bindings))
     }
 }
 
 /// Types that `A` and `B` stand for in one call.
-type Bound = [Option<Type>; 2];
+type TypeBindings = [Option<Type>; 2];
 
 impl Sig {
-    fn accepts(&self, ty: &Type, bound: &mut Bound) -> bool {
+    fn match_and_bind(&self, ty: &Type, bindings: &mut TypeBindings) -> bool {
         let slot = match self {
             Sig::Dyn => return true,
-            Sig::A => &mut bound[0],
-            Sig::B => &mut bound[1],
+            Sig::A => &mut bindings[0],
+            Sig::B => &mut bindings[1],
             Sig::List(item) => {
                 return match ty {
-                    Type::List(ty) => item.accepts(ty, bound),
-                    _ => matches!(ty, Type::Dyn) && item.accepts(&Type::Dyn, bound),
+                    Type::List(ty) => item.match_and_bind(ty, bindings),
+                    _ => matches!(ty, Type::Dyn) && item.match_and_bind(&Type::Dyn, bindings),
                 };
             }
             Sig::Map(key, value) => {
                 return match ty {
-                    Type::Map(ty) => key.accepts(&ty.0, bound) && value.accepts(&ty.1, bound),
+                    Type::Map(ty) => {
+                        key.match_and_bind(&ty.0, bindings) && value.match_and_bind(&ty.1, bindings)
+                    }
                     _ => matches!(ty, Type::Dyn),
                 };
             }
             Sig::Optional(inner) => {
                 return match ty {
-                    Type::Optional(ty) => inner.accepts(ty, bound),
+                    Type::Optional(ty) => inner.match_and_bind(ty, bindings),
                     _ => matches!(ty, Type::Dyn),
                 };
             }
-            plain => return plain.resolve(bound).accepts(ty),
+            plain => return plain.concrete_type(bindings).accepts(ty),
         };
         match slot {
             Some(known) if !known.accepts(ty) => false,
@@ -175,7 +177,7 @@ impl Sig {
         }
     }
 
-    fn resolve(&self, bound: &Bound) -> Type {
+    fn concrete_type(&self, bindings: &TypeBindings) -> Type {
         match self {
             Sig::Dyn => Type::Dyn,
             Sig::Bool => Type::Bool,
@@ -187,18 +189,20 @@ impl Sig {
             Sig::Duration => Type::Duration,
             Sig::Timestamp => Type::Timestamp,
             Sig::Type => Type::Type,
-            Sig::A => bound[0].clone().unwrap_or(Type::Dyn),
-            Sig::B => bound[1].clone().unwrap_or(Type::Dyn),
-            Sig::List(item) => Type::list(item.resolve(bound)),
-            Sig::Map(key, value) => Type::map(key.resolve(bound), value.resolve(bound)),
-            Sig::Optional(inner) => Type::optional(inner.resolve(bound)),
+            Sig::A => bindings[0].clone().unwrap_or(Type::Dyn),
+            Sig::B => bindings[1].clone().unwrap_or(Type::Dyn),
+            Sig::List(item) => Type::list(item.concrete_type(bindings)),
+            Sig::Map(key, value) => {
+                Type::map(key.concrete_type(bindings), value.concrete_type(bindings))
+            }
+            Sig::Optional(inner) => Type::optional(inner.concrete_type(bindings)),
             Sig::Opaque(name) => Type::Opaque(name),
         }
     }
 }
 
 /// A whole number as an index.
-pub(crate) fn index(number: i64, length: usize) -> Result<usize, Fault> {
+pub(crate) fn checked_index(number: i64, length: usize) -> Result<usize, Fault> {
     match usize::try_from(number) {
         Ok(index) if index <= length => Ok(index),
         _ => Err(Fault::new(format!("index out of range: {number}"))),

@@ -7,13 +7,13 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use super::Sig::{Bool, Int, Text};
 use super::{Function, Overload, Sig, global, method};
-use crate::estimate::{CHARACTER, CallEstimate, Operand, Range, scaled, unit};
+use crate::estimate::{CHARACTER_COST, CallEstimate, Operand, Range, scale_rounding_up, unit};
 use crate::run::{Fault, Run};
 use crate::value::{Opaque, Value};
 
 const IP: Sig = Sig::Opaque("net.IP");
 const CIDR: Sig = Sig::Opaque("net.CIDR");
-const IS: &[Overload] = &[method(&[IP], Bool)];
+const IP_PREDICATE_OVERLOADS: &[Overload] = &[method(&[IP], Bool)];
 
 pub(super) const FUNCTIONS: &[Function] = &[
     Function {
@@ -21,7 +21,7 @@ pub(super) const FUNCTIONS: &[Function] = &[
         overloads: &[global(&[Text], IP), method(&[CIDR], IP)],
         body: |run, args| match args {
             [value] if value.as_str().is_some() => {
-                Ok(Value::opaque(parse_ip(read(run, args, 1.0)?)?))
+                Ok(Value::opaque(parse_ip(read_address_argument(run, args, 1.0)?)?))
             }
             [value] => {
                 run.charge(1)?;
@@ -34,13 +34,13 @@ pub(super) const FUNCTIONS: &[Function] = &[
     Function {
         name: "isIP",
         overloads: &[global(&[Text], Bool)],
-        body: |run, args| Ok(Value::Bool(parse_ip(read(run, args, 1.0)?).is_ok())),
+        body: |run, args| Ok(Value::Bool(parse_ip(read_address_argument(run, args, 1.0)?).is_ok())),
     },
     Function {
         name: "ip.isCanonical",
         overloads: &[global(&[Text], Bool)],
         body: |run, args| {
-            let text = read(run, args, 2.0)?;
+            let text = read_address_argument(run, args, 2.0)?;
             let ip = parse_ip(text)?;
             Ok(Value::Bool(ip.0.to_string() == text))
         },
@@ -48,46 +48,48 @@ pub(super) const FUNCTIONS: &[Function] = &[
     Function {
         name: "cidr",
         overloads: &[global(&[Text], CIDR)],
-        body: |run, args| Ok(Value::opaque(parse_cidr(read(run, args, 1.0)?)?)),
+        body: |run, args| Ok(Value::opaque(parse_cidr(read_address_argument(run, args, 1.0)?)?)),
     },
     Function {
         name: "isCIDR",
         overloads: &[global(&[Text], Bool)],
-        body: |run, args| Ok(Value::Bool(parse_cidr(read(run, args, 1.0)?).is_ok())),
+        body: |run, args| {
+            Ok(Value::Bool(parse_cidr(read_address_argument(run, args, 1.0)?).is_ok()))
+        },
     },
     Function {
         name: "family",
         overloads: &[method(&[IP], Int)],
         body: |run, args| {
-            let ip: &Ip = receiver(run, args)?;
+            let ip: &Ip = charge_and_downcast_receiver(run, args)?;
             Ok(Value::Int(if ip.0.is_ipv4() { 4 } else { 6 }))
         },
     },
     Function {
         name: "isUnspecified",
-        overloads: IS,
-        body: |run, args| is(run, args, |ip| ip.is_unspecified()),
+        overloads: IP_PREDICATE_OVERLOADS,
+        body: |run, args| apply_ip_predicate(run, args, |ip| ip.is_unspecified()),
     },
     Function {
         name: "isLoopback",
-        overloads: IS,
-        body: |run, args| is(run, args, |ip| ip.is_loopback()),
+        overloads: IP_PREDICATE_OVERLOADS,
+        body: |run, args| apply_ip_predicate(run, args, |ip| ip.is_loopback()),
     },
     Function {
         name: "isLinkLocalMulticast",
-        overloads: IS,
-        body: |run, args| is(run, args, is_link_local_multicast),
+        overloads: IP_PREDICATE_OVERLOADS,
+        body: |run, args| apply_ip_predicate(run, args, is_link_local_multicast),
     },
     Function {
         name: "isLinkLocalUnicast",
-        overloads: IS,
-        body: |run, args| is(run, args, is_link_local_unicast),
+        overloads: IP_PREDICATE_OVERLOADS,
+        body: |run, args| apply_ip_predicate(run, args, is_link_local_unicast),
     },
     Function {
         name: "isGlobalUnicast",
-        overloads: IS,
+        overloads: IP_PREDICATE_OVERLOADS,
         body: |run, args| {
-            is(run, args, |ip| {
+            apply_ip_predicate(run, args, |ip| {
                 !ip.is_unspecified()
                     && !ip.is_loopback()
                     && !ip.is_multicast()
@@ -100,30 +102,33 @@ pub(super) const FUNCTIONS: &[Function] = &[
         name: "prefixLength",
         overloads: &[method(&[CIDR], Int)],
         body: |run, args| {
-            let cidr: &Cidr = receiver(run, args)?;
-            Ok(Value::Int(cidr.length.into()))
+            let cidr: &Cidr = charge_and_downcast_receiver(run, args)?;
+            Ok(Value::Int(cidr.prefix_length.into()))
         },
     },
     Function {
         name: "masked",
         overloads: &[method(&[CIDR], CIDR)],
         body: |run, args| {
-            let cidr: &Cidr = receiver(run, args)?;
-            Ok(Value::opaque(Cidr { address: mask(cidr.address, cidr.length), ..*cidr }))
+            let cidr: &Cidr = charge_and_downcast_receiver(run, args)?;
+            Ok(Value::opaque(Cidr {
+                address: apply_prefix_mask(cidr.address, cidr.prefix_length),
+                ..*cidr
+            }))
         },
     },
     Function {
         name: "containsIP",
         overloads: &[
-            method(&[CIDR, IP], Bool).costs(estimate_ip),
-            method(&[CIDR, Text], Bool).costs(estimate_ip),
+            method(&[CIDR, IP], Bool).costs(estimate_contains_ip),
+            method(&[CIDR, Text], Bool).costs(estimate_contains_ip),
         ],
         body: |run, args| {
             let [cidr, other] = args else { return Err(Fault::NoSuchOverload) };
             let cidr: &Cidr = cidr.downcast().ok_or(Fault::NoSuchOverload)?;
-            run.charge(scaled(cidr.size() * 2, CHARACTER))?;
+            run.charge(scale_rounding_up(cidr.size() * 2, CHARACTER_COST))?;
             let ip = match other.as_str() {
-                Some(_) => parse_ip(read(run, &args[1..], 1.0)?)?,
+                Some(_) => parse_ip(read_address_argument(run, &args[1..], 1.0)?)?,
                 None => *other.downcast::<Ip>().ok_or(Fault::NoSuchOverload)?,
             };
             Ok(Value::Bool(cidr.contains(ip.0)))
@@ -132,18 +137,23 @@ pub(super) const FUNCTIONS: &[Function] = &[
     Function {
         name: "containsCIDR",
         overloads: &[
-            method(&[CIDR, CIDR], Bool).costs(estimate_cidr),
-            method(&[CIDR, Text], Bool).costs(estimate_cidr),
+            method(&[CIDR, CIDR], Bool).costs(estimate_contains_cidr),
+            method(&[CIDR, Text], Bool).costs(estimate_contains_cidr),
         ],
         body: |run, args| {
             let [cidr, other] = args else { return Err(Fault::NoSuchOverload) };
             let cidr: &Cidr = cidr.downcast().ok_or(Fault::NoSuchOverload)?;
-            run.charge(scaled(cidr.size() * 2, CHARACTER) + scaled(cidr.size(), CHARACTER) + 1)?;
+            run.charge(
+                scale_rounding_up(cidr.size() * 2, CHARACTER_COST)
+                    + scale_rounding_up(cidr.size(), CHARACTER_COST)
+                    + 1,
+            )?;
             let inner = match other.as_str() {
-                Some(_) => parse_cidr(read(run, &args[1..], 1.0)?)?,
+                Some(_) => parse_cidr(read_address_argument(run, &args[1..], 1.0)?)?,
                 None => *other.downcast::<Cidr>().ok_or(Fault::NoSuchOverload)?,
             };
-            let contained = cidr.length <= inner.length && cidr.contains(inner.address);
+            let contained =
+                cidr.prefix_length <= inner.prefix_length && cidr.contains(inner.address);
             Ok(Value::Bool(contained))
         },
     },
@@ -155,7 +165,7 @@ pub(super) const FUNCTIONS: &[Function] = &[
             let [value] = args else { return Err(Fault::NoSuchOverload) };
             let text = match (value.downcast::<Ip>(), value.downcast::<Cidr>()) {
                 (Some(ip), _) => ip.0.to_string(),
-                (_, Some(cidr)) => format!("{}/{}", cidr.address, cidr.length),
+                (_, Some(cidr)) => format!("{}/{}", cidr.address, cidr.prefix_length),
                 _ => return Err(Fault::NoSuchOverload),
             };
             Value::new_text(run, &text)
@@ -170,10 +180,10 @@ struct Ip(IpAddr);
 #[derive(Debug, Clone, Copy, PartialEq)]
 struct Cidr {
     address: IpAddr,
-    length: u8,
+    prefix_length: u8,
 }
 
-fn bytes(address: &IpAddr) -> u64 {
+fn address_size_in_bytes(address: &IpAddr) -> u64 {
     if address.is_ipv4() { 4 } else { 16 }
 }
 
@@ -187,7 +197,7 @@ impl Opaque for Ip {
     }
 
     fn size(&self) -> u64 {
-        bytes(&self.0)
+        address_size_in_bytes(&self.0)
     }
 }
 
@@ -201,19 +211,20 @@ impl Opaque for Cidr {
     }
 
     fn size(&self) -> u64 {
-        bytes(&self.address)
+        address_size_in_bytes(&self.address)
     }
 }
 
 impl Cidr {
     fn contains(&self, ip: IpAddr) -> bool {
         ip.is_ipv4() == self.address.is_ipv4()
-            && mask(ip, self.length) == mask(self.address, self.length)
+            && apply_prefix_mask(ip, self.prefix_length)
+                == apply_prefix_mask(self.address, self.prefix_length)
     }
 }
 
 /// The address with only the first `length` bits.
-fn mask(address: IpAddr, length: u8) -> IpAddr {
+fn apply_prefix_mask(address: IpAddr, length: u8) -> IpAddr {
     match address {
         IpAddr::V4(ip) => {
             let mask = u32::MAX.checked_shl(32 - u32::from(length)).unwrap_or(0);
@@ -245,10 +256,10 @@ fn parse_cidr(text: &str) -> Result<Cidr, Fault> {
     let address = parse_ip(address)?.0;
     let canonical = length == "0" || !length.starts_with(['0', '+']);
     let length: u8 = length.parse().ok().filter(|_| canonical).ok_or_else(fail)?;
-    if u64::from(length) > bytes(&address) * 8 {
+    if u64::from(length) > address_size_in_bytes(&address) * 8 {
         return Err(fail());
     }
-    Ok(Cidr { address, length })
+    Ok(Cidr { address, prefix_length: length })
 }
 
 fn is_link_local_unicast(ip: &IpAddr) -> bool {
@@ -266,34 +277,46 @@ fn is_link_local_multicast(ip: &IpAddr) -> bool {
 }
 
 /// The text to parse, after charging for reading it.
-fn read<'v>(run: &mut Run, args: &'v [Value<'_>], times: f64) -> Result<&'v str, Fault> {
+fn read_address_argument<'v>(
+    run: &mut Run,
+    args: &'v [Value<'_>],
+    times: f64,
+) -> Result<&'v str, Fault> {
     let text = args.first().and_then(Value::as_str).ok_or(Fault::NoSuchOverload)?;
     run.read(text, times)?;
     // Longer than any address, so that errors are short.
     if text.len() > 100 { Err(Fault::new("IP address is too long")) } else { Ok(text) }
 }
 
-fn receiver<'v, T: 'static>(run: &mut Run, args: &'v [Value<'_>]) -> Result<&'v T, Fault> {
+fn charge_and_downcast_receiver<'v, T: 'static>(
+    run: &mut Run,
+    args: &'v [Value<'_>],
+) -> Result<&'v T, Fault> {
     run.charge(1)?;
     args.first().and_then(Value::downcast).ok_or(Fault::NoSuchOverload)
 }
 
-fn is<'a>(
+fn apply_ip_predicate<'a>(
     run: &mut Run,
     args: &[Value<'a>],
-    check: fn(&IpAddr) -> bool,
+    predicate: fn(&IpAddr) -> bool,
 ) -> Result<Value<'a>, Fault> {
-    let ip: &Ip = receiver(run, args)?;
-    Ok(Value::Bool(check(&ip.0)))
+    let ip: &Ip = charge_and_downcast_receiver(run, args)?;
+    Ok(Value::Bool(predicate(&ip.0)))
 }
 
-fn estimate_ip(args: &[Operand]) -> CallEstimate {
-    let parse = if args[1].is_text() { args[1].size().scaled(CHARACTER) } else { Range::of(0) };
-    let compare = Range { min: 4, max: 16 };
-    CallEstimate { cost: compare.plus(compare).scaled(CHARACTER).plus(parse), ..unit(args) }
+fn estimate_contains_ip(args: &[Operand]) -> CallEstimate {
+    let parse_cost = if args[1].is_text() {
+        args[1].estimated_size().scaled_by(CHARACTER_COST)
+    } else {
+        Range::exactly(0)
+    };
+    let address_size = Range { min: 4, max: 16 };
+    let compare_cost = address_size.plus(address_size).scaled_by(CHARACTER_COST);
+    CallEstimate { cost: compare_cost.plus(parse_cost), ..unit(args) }
 }
 
-fn estimate_cidr(args: &[Operand]) -> CallEstimate {
-    let mask = Range { min: 4, max: 16 }.scaled(CHARACTER).plus(Range::of(1));
-    CallEstimate { cost: estimate_ip(args).cost.plus(mask), ..unit(args) }
+fn estimate_contains_cidr(args: &[Operand]) -> CallEstimate {
+    let mask_cost = Range { min: 4, max: 16 }.scaled_by(CHARACTER_COST).plus(Range::exactly(1));
+    CallEstimate { cost: estimate_contains_ip(args).cost.plus(mask_cost), ..unit(args) }
 }

@@ -6,14 +6,17 @@ use jiff::SignedDuration;
 
 use super::Sig::{A, B, Bool, Bytes, Double, Duration, Int, Text, Timestamp, Uint};
 use super::{Function, Overload, Sig, global};
-use crate::estimate::{CHARACTER, compare, concatenate, concatenate_lists, in_list, scaled};
+use crate::estimate::{
+    CHARACTER_COST, estimate_comparison, estimate_concatenation, estimate_in_list,
+    estimate_list_concatenation, scale_rounding_up,
+};
 use crate::run::{Fault, Run};
 use crate::types::ListOrder;
-use crate::value::{self, ItemIndex, List, Shared, Value};
+use crate::value::{self, List, ListItemIndex, Shared, Value};
 
 const LIST: Sig = Sig::List(&A);
 
-const ORDERED: &[Overload] = &[
+const ORDERING_OVERLOADS: &[Overload] = &[
     global(&[Bool, Bool], Bool),
     global(&[Int, Int], Bool),
     global(&[Int, Double], Bool),
@@ -24,28 +27,55 @@ const ORDERED: &[Overload] = &[
     global(&[Double, Double], Bool),
     global(&[Double, Int], Bool),
     global(&[Double, Uint], Bool),
-    global(&[Text, Text], Bool).costs(compare),
-    global(&[Bytes, Bytes], Bool).costs(compare),
+    global(&[Text, Text], Bool).costs(estimate_comparison),
+    global(&[Bytes, Bytes], Bool).costs(estimate_comparison),
     global(&[Timestamp, Timestamp], Bool),
     global(&[Duration, Duration], Bool),
 ];
 
-const NUMBERS: &[Overload] =
+const NUMERIC_OVERLOADS: &[Overload] =
     &[global(&[Int, Int], Int), global(&[Uint, Uint], Uint), global(&[Double, Double], Double)];
 
-const SAME: &[Overload] = &[global(&[A, A], Bool).costs(compare)];
+const EQUALITY_OVERLOADS: &[Overload] = &[global(&[A, A], Bool).costs(estimate_comparison)];
 
 pub(super) const FUNCTIONS: &[Function] = &[
-    Function { name: "_==_", overloads: SAME, body: |run, args| is_equal(run, args, true) },
-    Function { name: "_!=_", overloads: SAME, body: |run, args| is_equal(run, args, false) },
-    Function { name: "_<_", overloads: ORDERED, body: |run, args| is(run, args, Ordering::is_lt) },
-    Function { name: "_<=_", overloads: ORDERED, body: |run, args| is(run, args, Ordering::is_le) },
-    Function { name: "_>_", overloads: ORDERED, body: |run, args| is(run, args, Ordering::is_gt) },
-    Function { name: "_>=_", overloads: ORDERED, body: |run, args| is(run, args, Ordering::is_ge) },
+    Function {
+        name: "_==_",
+        overloads: EQUALITY_OVERLOADS,
+        body: |run, args| test_equality(run, args, true),
+    },
+    Function {
+        name: "_!=_",
+        overloads: EQUALITY_OVERLOADS,
+        body: |run, args| test_equality(run, args, false),
+    },
+    Function {
+        name: "_<_",
+        overloads: ORDERING_OVERLOADS,
+        body: |run, args| test_ordering(run, args, Ordering::is_lt),
+    },
+    Function {
+        name: "_<=_",
+        overloads: ORDERING_OVERLOADS,
+        body: |run, args| test_ordering(run, args, Ordering::is_le),
+    },
+    Function {
+        name: "_>_",
+        overloads: ORDERING_OVERLOADS,
+        body: |run, args| test_ordering(run, args, Ordering::is_gt),
+    },
+    Function {
+        name: "_>=_",
+        overloads: ORDERING_OVERLOADS,
+        body: |run, args| test_ordering(run, args, Ordering::is_ge),
+    },
     Function {
         name: "@in",
-        overloads: &[global(&[A, LIST], Bool).costs(in_list), global(&[A, Sig::Map(&A, &B)], Bool)],
-        body: contains,
+        overloads: &[
+            global(&[A, LIST], Bool).costs(estimate_in_list),
+            global(&[A, Sig::Map(&A, &B)], Bool),
+        ],
+        body: test_membership,
     },
     Function {
         name: "_+_",
@@ -53,9 +83,9 @@ pub(super) const FUNCTIONS: &[Function] = &[
             global(&[Int, Int], Int),
             global(&[Uint, Uint], Uint),
             global(&[Double, Double], Double),
-            global(&[Text, Text], Text).costs(concatenate),
-            global(&[Bytes, Bytes], Bytes).costs(concatenate),
-            global(&[LIST, LIST], LIST).costs(concatenate_lists),
+            global(&[Text, Text], Text).costs(estimate_concatenation),
+            global(&[Bytes, Bytes], Bytes).costs(estimate_concatenation),
+            global(&[LIST, LIST], LIST).costs(estimate_list_concatenation),
             global(&[Duration, Duration], Duration),
             global(&[Timestamp, Duration], Timestamp),
             global(&[Duration, Timestamp], Timestamp),
@@ -74,14 +104,14 @@ pub(super) const FUNCTIONS: &[Function] = &[
         ],
         body: subtract,
     },
-    Function { name: "_*_", overloads: NUMBERS, body: multiply },
-    Function { name: "_/_", overloads: NUMBERS, body: divide },
+    Function { name: "_*_", overloads: NUMERIC_OVERLOADS, body: multiply },
+    Function { name: "_/_", overloads: NUMERIC_OVERLOADS, body: divide },
     Function {
         name: "_%_",
         overloads: &[global(&[Int, Int], Int), global(&[Uint, Uint], Uint)],
         body: remainder,
     },
-    Function { name: "!_", overloads: &[global(&[Bool], Bool)], body: not },
+    Function { name: "!_", overloads: &[global(&[Bool], Bool)], body: logical_not },
     Function {
         name: "-_",
         overloads: &[global(&[Int], Int), global(&[Double], Double)],
@@ -89,10 +119,10 @@ pub(super) const FUNCTIONS: &[Function] = &[
     },
 ];
 
-fn is_equal<'a>(run: &mut Run, args: &[Value<'a>], wanted: bool) -> Result<Value<'a>, Fault> {
+fn test_equality<'a>(run: &mut Run, args: &[Value<'a>], wanted: bool) -> Result<Value<'a>, Fault> {
     let [a, b] = args else { return Err(Fault::NoSuchOverload) };
     charge_comparison(run, a, b)?;
-    Ok(Value::Bool(value::equal(run, a, b)? == wanted))
+    Ok(Value::Bool(value::values_equal(run, a, b)? == wanted))
 }
 
 fn charge_comparison(run: &mut Run, a: &Value<'_>, b: &Value<'_>) -> Result<(), Fault> {
@@ -100,10 +130,10 @@ fn charge_comparison(run: &mut Run, a: &Value<'_>, b: &Value<'_>) -> Result<(), 
         return run.charge(1);
     }
     let size = a.size(run)?.min(b.size(run)?);
-    run.charge(scaled(size, CHARACTER))
+    run.charge(scale_rounding_up(size, CHARACTER_COST))
 }
 
-fn is<'a>(
+fn test_ordering<'a>(
     run: &mut Run,
     args: &[Value<'a>],
     wanted: fn(Ordering) -> bool,
@@ -115,7 +145,7 @@ fn is<'a>(
         }
         _ => run.charge(1)?,
     }
-    match value::order(run, a, b)? {
+    match value::compare_values(run, a, b)? {
         Some(order) => Ok(Value::Bool(wanted(order))),
         None if matches!((a, b), (Value::Double(_), _) | (_, Value::Double(_))) => {
             Ok(Value::Bool(false))
@@ -124,14 +154,14 @@ fn is<'a>(
     }
 }
 
-fn contains<'a>(run: &mut Run, args: &[Value<'a>]) -> Result<Value<'a>, Fault> {
+fn test_membership<'a>(run: &mut Run, args: &[Value<'a>]) -> Result<Value<'a>, Fault> {
     match args {
         [wanted, Value::List(list)] => {
             // Looking into a literal is free, as upstream makes a set of it.
             if !matches!(list, List::Constant(_)) {
                 run.charge(list.len() as u64)?;
             }
-            let found = value::position(run, list.iter(), wanted)?;
+            let found = value::position_of_equal_item(run, list.iter(), wanted)?;
             Ok(Value::Bool(found.is_some()))
         }
         [key, Value::Map(map)] => {
@@ -143,22 +173,26 @@ fn contains<'a>(run: &mut Run, args: &[Value<'a>]) -> Result<Value<'a>, Fault> {
     }
 }
 
-fn overflow(kind: &str) -> Fault {
+fn overflow_error(kind: &str) -> Fault {
     Fault::new(format!("{kind} overflow"))
 }
 
-fn checked<'a, T>(
+fn value_or_overflow_error<'a, T>(
     result: Option<T>,
-    value: fn(T) -> Value<'a>,
+    make_value: fn(T) -> Value<'a>,
     kind: &str,
 ) -> Result<Value<'a>, Fault> {
-    result.map(value).ok_or_else(|| overflow(kind))
+    result.map(make_value).ok_or_else(|| overflow_error(kind))
 }
 
-fn later<'a>(time: jiff::Timestamp, by: i64, sign: i64) -> Result<Value<'a>, Fault> {
-    let by = by.checked_mul(sign).ok_or_else(|| overflow("duration"))?;
-    let sum = time.checked_add(SignedDuration::from_nanos(by));
-    sum.map(Value::Timestamp).map_err(|_| overflow("timestamp"))
+fn shift_timestamp<'a>(
+    time: jiff::Timestamp,
+    nanoseconds: i64,
+    sign: i64,
+) -> Result<Value<'a>, Fault> {
+    let nanoseconds = nanoseconds.checked_mul(sign).ok_or_else(|| overflow_error("duration"))?;
+    let sum = time.checked_add(SignedDuration::from_nanos(nanoseconds));
+    sum.map(Value::Timestamp).map_err(|_| overflow_error("timestamp"))
 }
 
 pub(super) fn add<'a>(run: &mut Run, args: &[Value<'a>]) -> Result<Value<'a>, Fault> {
@@ -166,29 +200,31 @@ pub(super) fn add<'a>(run: &mut Run, args: &[Value<'a>]) -> Result<Value<'a>, Fa
     match (a, b) {
         (Value::Text(a), Value::Text(b)) => {
             let size = run.characters(a)? + run.characters(b)?;
-            run.charge(scaled(size, CHARACTER))?;
+            run.charge(scale_rounding_up(size, CHARACTER_COST))?;
             run.allocate(a.len() + b.len())?;
             Ok(Value::Text(Shared::Owned([&**a, &**b].concat().into())))
         }
         (Value::Bytes(a), Value::Bytes(b)) => {
-            run.charge(scaled((a.len() + b.len()) as u64, CHARACTER))?;
+            run.charge(scale_rounding_up((a.len() + b.len()) as u64, CHARACTER_COST))?;
             run.allocate(a.len() + b.len())?;
             Ok(Value::Bytes(Shared::Owned([&**a, &**b].concat().into())))
         }
         _ => {
             run.charge(1)?;
             match (a, b) {
-                (Value::Int(a), Value::Int(b)) => checked(a.checked_add(*b), Value::Int, "integer"),
+                (Value::Int(a), Value::Int(b)) => {
+                    value_or_overflow_error(a.checked_add(*b), Value::Int, "integer")
+                }
                 (Value::Uint(a), Value::Uint(b)) => {
-                    checked(a.checked_add(*b), Value::Uint, "unsigned integer")
+                    value_or_overflow_error(a.checked_add(*b), Value::Uint, "unsigned integer")
                 }
                 (Value::Double(a), Value::Double(b)) => Ok(Value::Double(a + b)),
-                (Value::List(a), Value::List(b)) => join(run, a, b),
+                (Value::List(a), Value::List(b)) => concatenate_lists(run, a, b),
                 (Value::Duration(a), Value::Duration(b)) => {
-                    checked(a.checked_add(*b), Value::Duration, "duration")
+                    value_or_overflow_error(a.checked_add(*b), Value::Duration, "duration")
                 }
                 (Value::Timestamp(time), Value::Duration(by))
-                | (Value::Duration(by), Value::Timestamp(time)) => later(*time, *by, 1),
+                | (Value::Duration(by), Value::Timestamp(time)) => shift_timestamp(*time, *by, 1),
                 _ => Err(Fault::NoSuchOverload),
             }
         }
@@ -197,7 +233,7 @@ pub(super) fn add<'a>(run: &mut Run, args: &[Value<'a>]) -> Result<Value<'a>, Fa
 
 /// Appends `b`. Items of a set are added once; items of a keyed list replace those with
 /// the same keys.
-fn join<'a>(run: &mut Run, a: &List<'a>, b: &List<'a>) -> Result<Value<'a>, Fault> {
+fn concatenate_lists<'a>(run: &mut Run, a: &List<'a>, b: &List<'a>) -> Result<Value<'a>, Fault> {
     run.allocate((a.len() + b.len()) * size_of::<Value<'_>>())?;
     let order = a.order();
     let mut items: Vec<Value<'a>> = Vec::with_capacity(a.len() + b.len());
@@ -206,9 +242,9 @@ fn join<'a>(run: &mut Run, a: &List<'a>, b: &List<'a>) -> Result<Value<'a>, Faul
         items.extend(b.iter());
         return Ok(Value::List(List::new(items)));
     }
-    let known = ItemIndex::new(run, a, order)?;
+    let index_of_a = ListItemIndex::new(run, a, order)?;
     for item in b.iter() {
-        match known.find(run, &item)? {
+        match index_of_a.find_position(run, &item)? {
             Some(index) => items[index] = item,
             None => items.push(item),
         }
@@ -219,18 +255,20 @@ fn join<'a>(run: &mut Run, a: &List<'a>, b: &List<'a>) -> Result<Value<'a>, Faul
 fn subtract<'a>(run: &mut Run, args: &[Value<'a>]) -> Result<Value<'a>, Fault> {
     run.charge(1)?;
     match args {
-        [Value::Int(a), Value::Int(b)] => checked(a.checked_sub(*b), Value::Int, "integer"),
+        [Value::Int(a), Value::Int(b)] => {
+            value_or_overflow_error(a.checked_sub(*b), Value::Int, "integer")
+        }
         [Value::Uint(a), Value::Uint(b)] => {
-            checked(a.checked_sub(*b), Value::Uint, "unsigned integer")
+            value_or_overflow_error(a.checked_sub(*b), Value::Uint, "unsigned integer")
         }
         [Value::Double(a), Value::Double(b)] => Ok(Value::Double(a - b)),
         [Value::Duration(a), Value::Duration(b)] => {
-            checked(a.checked_sub(*b), Value::Duration, "duration")
+            value_or_overflow_error(a.checked_sub(*b), Value::Duration, "duration")
         }
-        [Value::Timestamp(time), Value::Duration(by)] => later(*time, *by, -1),
+        [Value::Timestamp(time), Value::Duration(by)] => shift_timestamp(*time, *by, -1),
         [Value::Timestamp(a), Value::Timestamp(b)] => {
             let between = a.duration_since(*b).as_nanos();
-            checked(i64::try_from(between).ok(), Value::Duration, "duration")
+            value_or_overflow_error(i64::try_from(between).ok(), Value::Duration, "duration")
         }
         _ => Err(Fault::NoSuchOverload),
     }
@@ -239,9 +277,11 @@ fn subtract<'a>(run: &mut Run, args: &[Value<'a>]) -> Result<Value<'a>, Fault> {
 fn multiply<'a>(run: &mut Run, args: &[Value<'a>]) -> Result<Value<'a>, Fault> {
     run.charge(1)?;
     match args {
-        [Value::Int(a), Value::Int(b)] => checked(a.checked_mul(*b), Value::Int, "integer"),
+        [Value::Int(a), Value::Int(b)] => {
+            value_or_overflow_error(a.checked_mul(*b), Value::Int, "integer")
+        }
         [Value::Uint(a), Value::Uint(b)] => {
-            checked(a.checked_mul(*b), Value::Uint, "unsigned integer")
+            value_or_overflow_error(a.checked_mul(*b), Value::Uint, "unsigned integer")
         }
         [Value::Double(a), Value::Double(b)] => Ok(Value::Double(a * b)),
         _ => Err(Fault::NoSuchOverload),
@@ -254,7 +294,9 @@ fn divide<'a>(run: &mut Run, args: &[Value<'a>]) -> Result<Value<'a>, Fault> {
         [Value::Int(_), Value::Int(0)] | [Value::Uint(_), Value::Uint(0)] => {
             Err(Fault::new("division by zero"))
         }
-        [Value::Int(a), Value::Int(b)] => checked(a.checked_div(*b), Value::Int, "integer"),
+        [Value::Int(a), Value::Int(b)] => {
+            value_or_overflow_error(a.checked_div(*b), Value::Int, "integer")
+        }
         [Value::Uint(a), Value::Uint(b)] => Ok(Value::Uint(a / b)),
         [Value::Double(a), Value::Double(b)] => Ok(Value::Double(a / b)),
         _ => Err(Fault::NoSuchOverload),
@@ -267,13 +309,15 @@ fn remainder<'a>(run: &mut Run, args: &[Value<'a>]) -> Result<Value<'a>, Fault> 
         [Value::Int(_), Value::Int(0)] | [Value::Uint(_), Value::Uint(0)] => {
             Err(Fault::new("modulus by zero"))
         }
-        [Value::Int(a), Value::Int(b)] => checked(a.checked_rem(*b), Value::Int, "integer"),
+        [Value::Int(a), Value::Int(b)] => {
+            value_or_overflow_error(a.checked_rem(*b), Value::Int, "integer")
+        }
         [Value::Uint(a), Value::Uint(b)] => Ok(Value::Uint(a % b)),
         _ => Err(Fault::NoSuchOverload),
     }
 }
 
-fn not<'a>(run: &mut Run, args: &[Value<'a>]) -> Result<Value<'a>, Fault> {
+fn logical_not<'a>(run: &mut Run, args: &[Value<'a>]) -> Result<Value<'a>, Fault> {
     run.charge(1)?;
     match args {
         [Value::Bool(value)] => Ok(Value::Bool(!value)),
@@ -284,7 +328,7 @@ fn not<'a>(run: &mut Run, args: &[Value<'a>]) -> Result<Value<'a>, Fault> {
 fn negate<'a>(run: &mut Run, args: &[Value<'a>]) -> Result<Value<'a>, Fault> {
     run.charge(1)?;
     match args {
-        [Value::Int(value)] => checked(value.checked_neg(), Value::Int, "integer"),
+        [Value::Int(value)] => value_or_overflow_error(value.checked_neg(), Value::Int, "integer"),
         [Value::Double(value)] => Ok(Value::Double(-value)),
         _ => Err(Fault::NoSuchOverload),
     }

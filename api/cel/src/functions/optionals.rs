@@ -63,34 +63,38 @@ pub(super) const FUNCTIONS: &[Function] = &[
     Function {
         name: "first",
         overloads: &[method(&[Sig::List(&A)], OPTIONAL)],
-        body: |run, args| end(run, args, false),
+        body: |run, args| first_or_last_item(run, args, false),
     },
     Function {
         name: "last",
         overloads: &[method(&[Sig::List(&A)], OPTIONAL)],
-        body: |run, args| end(run, args, true),
+        body: |run, args| first_or_last_item(run, args, true),
     },
     Function {
         name: "optional.unwrap",
         overloads: &[global(&[Sig::List(&OPTIONAL)], Sig::List(&A))],
-        body: unwrap,
+        body: unwrap_optionals,
     },
     Function {
         name: "unwrapOpt",
         overloads: &[method(&[Sig::List(&OPTIONAL)], Sig::List(&A))],
-        body: unwrap,
+        body: unwrap_optionals,
     },
 ];
 
-fn end<'a>(run: &mut Run, args: &[Value<'a>], last: bool) -> Result<Value<'a>, Fault> {
+fn first_or_last_item<'a>(
+    run: &mut Run,
+    args: &[Value<'a>],
+    wants_last: bool,
+) -> Result<Value<'a>, Fault> {
     run.charge(1)?;
     let [Value::List(list)] = args else { return Err(Fault::NoSuchOverload) };
-    let index = if last { list.len().wrapping_sub(1) } else { 0 };
+    let index = if wants_last { list.len().wrapping_sub(1) } else { 0 };
     Ok(Value::Optional(list.get(index).map(Rc::new)))
 }
 
 /// The values that are there.
-fn unwrap<'a>(run: &mut Run, args: &[Value<'a>]) -> Result<Value<'a>, Fault> {
+fn unwrap_optionals<'a>(run: &mut Run, args: &[Value<'a>]) -> Result<Value<'a>, Fault> {
     run.charge(1)?;
     let [Value::List(list)] = args else { return Err(Fault::NoSuchOverload) };
     run.work(list.len() * 10)?;

@@ -6,7 +6,9 @@ use regex::Regex;
 
 use super::Sig::{Bool, Int, Text};
 use super::{Function, Sig, global, method};
-use crate::estimate::{CHARACTER, PATTERN_CHARACTER, find, matches, scaled};
+use crate::estimate::{
+    CHARACTER_COST, PATTERN_CHARACTER_COST, estimate_find, estimate_matches, scale_rounding_up,
+};
 use crate::pattern::Pattern;
 use crate::run::{Fault, Run};
 use crate::value::{Shared, Value};
@@ -15,20 +17,22 @@ pub(super) const FUNCTIONS: &[Function] = &[
     Function {
         name: "matches",
         overloads: &[
-            method(&[Text, Text], Bool).costs(matches),
-            global(&[Text, Text], Bool).costs(matches),
+            method(&[Text, Text], Bool).costs(estimate_matches),
+            global(&[Text, Text], Bool).costs(estimate_matches),
         ],
         body: |run, args| {
             let [text, pattern] = args else { return Err(Fault::NoSuchOverload) };
-            apply(run, text, pattern, |_, pattern, text| Ok(Value::Bool(pattern.is_match(text))))
+            charge_and_search(run, text, pattern, |_, pattern, text| {
+                Ok(Value::Bool(pattern.is_match(text)))
+            })
         },
     },
     Function {
         name: "find",
-        overloads: &[method(&[Text, Text], Text).costs(find)],
+        overloads: &[method(&[Text, Text], Text).costs(estimate_find)],
         body: |run, args| {
             let [text, pattern] = args else { return Err(Fault::NoSuchOverload) };
-            apply(run, text, pattern, |run, pattern, text| {
+            charge_and_search(run, text, pattern, |run, pattern, text| {
                 let found = pattern.find(text);
                 Value::new_text(run, found.map_or("", |found| found.as_str()))
             })
@@ -37,54 +41,53 @@ pub(super) const FUNCTIONS: &[Function] = &[
     Function {
         name: "findAll",
         overloads: &[
-            method(&[Text, Text], Sig::List(&Text)).costs(find),
-            method(&[Text, Text, Int], Sig::List(&Text)).costs(find),
+            method(&[Text, Text], Sig::List(&Text)).costs(estimate_find),
+            method(&[Text, Text, Int], Sig::List(&Text)).costs(estimate_find),
         ],
         body: find_all,
     },
 ];
 
-/// Calls `body` with the pattern and the text, after charging for the search.
-fn apply<'a, T>(
+/// Calls `search` with the pattern and the text, after charging for the search.
+fn charge_and_search<'a, T>(
     run: &mut Run,
     text: &Value<'a>,
     pattern: &Value<'a>,
-    body: impl FnOnce(&mut Run, &Regex, &str) -> Result<T, Fault>,
+    search: impl FnOnce(&mut Run, &Regex, &str) -> Result<T, Fault>,
 ) -> Result<T, Fault> {
-    let (Some(text), Some(source)) = (text.as_str(), pattern.as_str()) else {
-        return Err(Fault::NoSuchOverload);
-    };
-    let text_cost = scaled(run.characters(text)? + 1, CHARACTER);
-    let pattern_cost = scaled(run.characters(source)?, PATTERN_CHARACTER);
+    let Some(text) = text.as_str() else { return Err(Fault::NoSuchOverload) };
+    let Some(source) = pattern.as_str() else { return Err(Fault::NoSuchOverload) };
+    let text_cost = scale_rounding_up(run.characters(text)? + 1, CHARACTER_COST);
+    let pattern_cost = scale_rounding_up(run.characters(source)?, PATTERN_CHARACTER_COST);
     run.charge(text_cost.saturating_mul(pattern_cost))?;
-    let kept: Arc<Pattern>;
+    let dynamic_pattern: Arc<Pattern>;
     let pattern = match pattern {
         Value::Pattern(pattern) => *pattern,
         _ => {
-            kept = run.pattern(source)?;
-            &kept
+            dynamic_pattern = run.compile_dynamic_pattern(source)?;
+            &dynamic_pattern
         }
     };
-    run.set_up(pattern)?;
+    run.charge_pattern_compilation(pattern)?;
     // Mostly a nanosecond a byte; at worst every state is visited for every byte.
-    let usual = text.len().saturating_mul(pattern.states().clamp(4, 400) / 4);
-    run.work(usual.max(pattern.visits(text) / 16))?;
+    let usual_work = text.len().saturating_mul(pattern.states().clamp(4, 400) / 4);
+    run.work(usual_work.max(pattern.visits(text) / 16))?;
     let too_large = || Fault::new("error parsing regexp: expression too large");
-    let regex = pattern.regex().ok_or_else(too_large)?;
-    body(run, &regex, text)
+    let regex = pattern.get_or_compile_regex().ok_or_else(too_large)?;
+    search(run, &regex, text)
 }
 
 fn find_all<'a>(run: &mut Run, args: &[Value<'a>]) -> Result<Value<'a>, Fault> {
-    let (text, pattern, most) = match args {
+    let (text, pattern, max_matches) = match args {
         [text, pattern] => (text, pattern, usize::MAX),
-        [text, pattern, Value::Int(most)] => {
-            (text, pattern, usize::try_from(*most).unwrap_or(usize::MAX))
+        [text, pattern, Value::Int(max_matches)] => {
+            (text, pattern, usize::try_from(*max_matches).unwrap_or(usize::MAX))
         }
         _ => return Err(Fault::NoSuchOverload),
     };
-    apply(run, text, pattern, |run, pattern, text| {
+    charge_and_search(run, text, pattern, |run, pattern, text| {
         let mut items = Vec::new();
-        for found in pattern.find_iter(text).take(most) {
+        for found in pattern.find_iter(text).take(max_matches) {
             // Each search may read all the rest, as for `a*b|a`. Few do, so a part is counted.
             run.work((text.len() - found.end()) / 64)?;
             run.allocate(found.len() + 64)?;
@@ -100,7 +103,7 @@ mod tests {
     use crate::run::CALL_LIMIT;
 
     fn search(text: &str, pattern: &str) -> Result<(), Fault> {
-        let pattern = Pattern::parsed(pattern).unwrap();
+        let pattern = Pattern::parse_without_compiling(pattern).unwrap();
         let args = [Value::Text(Shared::Owned(text.into())), Value::Pattern(&pattern)];
         find_all(&mut Run::new(CALL_LIMIT), &args).map(drop)
     }

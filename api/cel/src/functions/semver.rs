@@ -10,50 +10,52 @@ use crate::run::{Fault, Run};
 use crate::value::{Opaque, Value};
 
 const SEMVER: Sig = Sig::Opaque("kubernetes.Semver");
-const NUMBER: &[Overload] = &[method(&[SEMVER], Int)];
+const VERSION_PART_OVERLOADS: &[Overload] = &[method(&[SEMVER], Int)];
 
 pub(super) const FUNCTIONS: &[Function] = &[
     Function {
         name: "semver",
         overloads: &[global(&[Text], SEMVER), global(&[Text, Bool], SEMVER)],
         body: |run, args| {
-            parse(run, args)?.map(Value::opaque).map_err(|err| Fault::new(err.to_string()))
+            parse_version_argument(run, args)?
+                .map(Value::opaque)
+                .map_err(|err| Fault::new(err.to_string()))
         },
     },
     Function {
         name: "isSemver",
         overloads: &[global(&[Text], Bool), global(&[Text, Bool], Bool)],
-        body: |run, args| Ok(Value::Bool(parse(run, args)?.is_ok())),
+        body: |run, args| Ok(Value::Bool(parse_version_argument(run, args)?.is_ok())),
     },
     Function {
         name: "isGreaterThan",
         overloads: &[method(&[SEMVER, SEMVER], Bool)],
-        body: |run, args| Ok(Value::Bool(compare(run, args)?.is_gt())),
+        body: |run, args| Ok(Value::Bool(compare_versions(run, args)?.is_gt())),
     },
     Function {
         name: "isLessThan",
         overloads: &[method(&[SEMVER, SEMVER], Bool)],
-        body: |run, args| Ok(Value::Bool(compare(run, args)?.is_lt())),
+        body: |run, args| Ok(Value::Bool(compare_versions(run, args)?.is_lt())),
     },
     Function {
         name: "compareTo",
         overloads: &[method(&[SEMVER, SEMVER], Int)],
-        body: |run, args| Ok(Value::Int(compare(run, args)? as i64)),
+        body: |run, args| Ok(Value::Int(compare_versions(run, args)? as i64)),
     },
     Function {
         name: "major",
-        overloads: NUMBER,
-        body: |run, args| number(run, args, |version| version.major),
+        overloads: VERSION_PART_OVERLOADS,
+        body: |run, args| get_version_part(run, args, |version| version.major),
     },
     Function {
         name: "minor",
-        overloads: NUMBER,
-        body: |run, args| number(run, args, |version| version.minor),
+        overloads: VERSION_PART_OVERLOADS,
+        body: |run, args| get_version_part(run, args, |version| version.minor),
     },
     Function {
         name: "patch",
-        overloads: NUMBER,
-        body: |run, args| number(run, args, |version| version.patch),
+        overloads: VERSION_PART_OVERLOADS,
+        body: |run, args| get_version_part(run, args, |version| version.patch),
     },
 ];
 
@@ -76,7 +78,10 @@ impl Opaque for Semver {
 }
 
 /// Parses a version; a second argument asks for [`normalize`] first.
-fn parse(run: &mut Run, args: &[Value<'_>]) -> Result<Result<Semver, semver::Error>, Fault> {
+fn parse_version_argument(
+    run: &mut Run,
+    args: &[Value<'_>],
+) -> Result<Result<Semver, semver::Error>, Fault> {
     let (text, lenient) = match args {
         [Value::Text(text)] => (text, false),
         [Value::Text(text), Value::Bool(lenient)] => (text, *lenient),
@@ -84,12 +89,13 @@ fn parse(run: &mut Run, args: &[Value<'_>]) -> Result<Result<Semver, semver::Err
     };
     run.read(text, 1.0)?;
     run.allocate(text.len() * 2)?;
-    let parsed = if lenient { Version::parse(&normalize(text)) } else { Version::parse(text) };
+    let parsed =
+        if lenient { Version::parse(&normalize_version(text)) } else { Version::parse(text) };
     Ok(parsed.map(Semver))
 }
 
 /// Removes a `v` in front and leading zeros, and adds missing numbers: `v01.2` is `1.2.0`.
-fn normalize(text: &str) -> String {
+fn normalize_version(text: &str) -> String {
     let text = text.strip_prefix('v').unwrap_or(text);
     let mut parts: Vec<String> = text
         .splitn(3, '.')
@@ -114,7 +120,7 @@ fn normalize(text: &str) -> String {
     parts.join(".")
 }
 
-fn compare(run: &mut Run, args: &[Value<'_>]) -> Result<Ordering, Fault> {
+fn compare_versions(run: &mut Run, args: &[Value<'_>]) -> Result<Ordering, Fault> {
     let [a, b] = args else { return Err(Fault::NoSuchOverload) };
     let a: &Semver = a.downcast().ok_or(Fault::NoSuchOverload)?;
     let b: &Semver = b.downcast().ok_or(Fault::NoSuchOverload)?;
@@ -123,7 +129,7 @@ fn compare(run: &mut Run, args: &[Value<'_>]) -> Result<Ordering, Fault> {
     Ok(a.0.cmp_precedence(&b.0))
 }
 
-fn number<'a>(
+fn get_version_part<'a>(
     run: &mut Run,
     args: &[Value<'a>],
     part: fn(&Version) -> u64,

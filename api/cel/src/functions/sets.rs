@@ -2,7 +2,7 @@
 
 use super::Sig::{A, Bool};
 use super::{Function, Sig, global};
-use crate::estimate::{compare_sets, compare_sets_twice};
+use crate::estimate::{estimate_set_comparison, estimate_set_equivalence};
 use crate::run::{Fault, Run};
 use crate::value::{self, List, Value};
 
@@ -11,27 +11,27 @@ const LIST: Sig = Sig::List(&A);
 pub(super) const FUNCTIONS: &[Function] = &[
     Function {
         name: "sets.contains",
-        overloads: &[global(&[LIST, LIST], Bool).costs(compare_sets)],
+        overloads: &[global(&[LIST, LIST], Bool).costs(estimate_set_comparison)],
         body: |run, args| {
-            let (a, b) = lists(run, args, 1)?;
-            Ok(Value::Bool(contains(run, a, b)?))
+            let (a, b) = charge_set_comparison(run, args, 1)?;
+            Ok(Value::Bool(contains_all_items(run, a, b)?))
         },
     },
     Function {
         name: "sets.equivalent",
-        overloads: &[global(&[LIST, LIST], Bool).costs(compare_sets_twice)],
+        overloads: &[global(&[LIST, LIST], Bool).costs(estimate_set_equivalence)],
         body: |run, args| {
-            let (a, b) = lists(run, args, 2)?;
-            Ok(Value::Bool(contains(run, a, b)? && contains(run, b, a)?))
+            let (a, b) = charge_set_comparison(run, args, 2)?;
+            Ok(Value::Bool(contains_all_items(run, a, b)? && contains_all_items(run, b, a)?))
         },
     },
     Function {
         name: "sets.intersects",
-        overloads: &[global(&[LIST, LIST], Bool).costs(compare_sets)],
+        overloads: &[global(&[LIST, LIST], Bool).costs(estimate_set_comparison)],
         body: |run, args| {
-            let (a, b) = lists(run, args, 1)?;
+            let (a, b) = charge_set_comparison(run, args, 1)?;
             for item in a.iter() {
-                if value::position(run, b.iter(), &item)?.is_some() {
+                if value::position_of_equal_item(run, b.iter(), &item)?.is_some() {
                     return Ok(Value::Bool(true));
                 }
             }
@@ -41,7 +41,7 @@ pub(super) const FUNCTIONS: &[Function] = &[
 ];
 
 /// Both lists, after charging for `times` comparisons of each pair.
-fn lists<'l, 'a>(
+fn charge_set_comparison<'l, 'a>(
     run: &mut Run,
     args: &'l [Value<'a>],
     times: u64,
@@ -51,10 +51,14 @@ fn lists<'l, 'a>(
     Ok((a, b))
 }
 
-/// Whether `all` has every item of `some`.
-fn contains<'a>(run: &mut Run, all: &List<'a>, some: &List<'a>) -> Result<bool, Fault> {
-    for item in some.iter() {
-        if value::position(run, all.iter(), &item)?.is_none() {
+/// Whether `superset` has every item of `subset`.
+fn contains_all_items<'a>(
+    run: &mut Run,
+    superset: &List<'a>,
+    subset: &List<'a>,
+) -> Result<bool, Fault> {
+    for item in subset.iter() {
+        if value::position_of_equal_item(run, superset.iter(), &item)?.is_none() {
             return Ok(false);
         }
     }

@@ -1,10 +1,11 @@
 //! Strings. Positions count characters.
 
 use super::Sig::{Bool, Dyn, Int, Text};
-use super::{Function, Sig, format, global, index, method};
+use super::{Function, Sig, checked_index, format, global, method};
 use crate::estimate::{
-    CHARACTER, contains, each_element, join, reads_argument, reads_receiver, replace, scaled,
-    split, text_to_text,
+    CHARACTER_COST, estimate_contains, estimate_join, estimate_reading_argument,
+    estimate_reading_receiver, estimate_replace, estimate_split, estimate_text_to_text,
+    estimate_traversal, scale_rounding_up,
 };
 use crate::run::{Fault, Run};
 use crate::value::{Shared, Value};
@@ -14,108 +15,111 @@ const TEXTS: Sig = Sig::List(&Text);
 pub(super) const FUNCTIONS: &[Function] = &[
     Function {
         name: "contains",
-        overloads: &[method(&[Text, Text], Bool).costs(contains)],
-        body: has_text,
+        overloads: &[method(&[Text, Text], Bool).costs(estimate_contains)],
+        body: contains_substring,
     },
     Function {
         name: "startsWith",
-        overloads: &[method(&[Text, Text], Bool).costs(reads_argument)],
-        body: |run, args| has_end(run, args, |text, start| text.starts_with(start)),
+        overloads: &[method(&[Text, Text], Bool).costs(estimate_reading_argument)],
+        body: |run, args| has_prefix_or_suffix(run, args, |text, start| text.starts_with(start)),
     },
     Function {
         name: "endsWith",
-        overloads: &[method(&[Text, Text], Bool).costs(reads_argument)],
-        body: |run, args| has_end(run, args, |text, end| text.ends_with(end)),
+        overloads: &[method(&[Text, Text], Bool).costs(estimate_reading_argument)],
+        body: |run, args| has_prefix_or_suffix(run, args, |text, end| text.ends_with(end)),
     },
     Function { name: "charAt", overloads: &[method(&[Text, Int], Text)], body: char_at },
     Function {
         name: "indexOf",
         overloads: &[
-            method(&[Text, Text], Int).costs(each_element),
-            method(&[Text, Text, Int], Int).costs(each_element),
+            method(&[Text, Text], Int).costs(estimate_traversal),
+            method(&[Text, Text, Int], Int).costs(estimate_traversal),
         ],
         body: index_of,
     },
     Function {
         name: "lastIndexOf",
         overloads: &[
-            method(&[Text, Text], Int).costs(each_element),
-            method(&[Text, Text, Int], Int).costs(each_element),
+            method(&[Text, Text], Int).costs(estimate_traversal),
+            method(&[Text, Text, Int], Int).costs(estimate_traversal),
         ],
         body: last_index_of,
     },
     Function {
         name: "lowerAscii",
-        overloads: &[method(&[Text], Text).costs(text_to_text)],
-        body: |run, args| convert(run, args, |text| text.to_ascii_lowercase()),
+        overloads: &[method(&[Text], Text).costs(estimate_text_to_text)],
+        body: |run, args| transform_text(run, args, |text| text.to_ascii_lowercase()),
     },
     Function {
         name: "upperAscii",
-        overloads: &[method(&[Text], Text).costs(text_to_text)],
-        body: |run, args| convert(run, args, |text| text.to_ascii_uppercase()),
+        overloads: &[method(&[Text], Text).costs(estimate_text_to_text)],
+        body: |run, args| transform_text(run, args, |text| text.to_ascii_uppercase()),
     },
     Function {
         name: "trim",
-        overloads: &[method(&[Text], Text).costs(text_to_text)],
-        body: |run, args| convert(run, args, |text| text.trim().to_owned()),
+        overloads: &[method(&[Text], Text).costs(estimate_text_to_text)],
+        body: |run, args| transform_text(run, args, |text| text.trim().to_owned()),
     },
     Function {
         name: "substring",
         overloads: &[
-            method(&[Text, Int], Text).costs(text_to_text),
-            method(&[Text, Int, Int], Text).costs(text_to_text),
+            method(&[Text, Int], Text).costs(estimate_text_to_text),
+            method(&[Text, Int, Int], Text).costs(estimate_text_to_text),
         ],
         body: substring,
     },
     Function {
         name: "replace",
         overloads: &[
-            method(&[Text, Text, Text], Text).costs(replace),
-            method(&[Text, Text, Text, Int], Text).costs(replace),
+            method(&[Text, Text, Text], Text).costs(estimate_replace),
+            method(&[Text, Text, Text, Int], Text).costs(estimate_replace),
         ],
         body: replace_text,
     },
     Function {
         name: "split",
         overloads: &[
-            method(&[Text, Text], TEXTS).costs(split),
-            method(&[Text, Text, Int], TEXTS).costs(split),
+            method(&[Text, Text], TEXTS).costs(estimate_split),
+            method(&[Text, Text, Int], TEXTS).costs(estimate_split),
         ],
         body: split_text,
     },
     Function {
         name: "join",
-        overloads: &[method(&[TEXTS], Text).costs(join), method(&[TEXTS, Text], Text).costs(join)],
+        overloads: &[
+            method(&[TEXTS], Text).costs(estimate_join),
+            method(&[TEXTS, Text], Text).costs(estimate_join),
+        ],
         body: join_texts,
     },
     Function {
         name: "format",
-        overloads: &[method(&[Text, Sig::List(&Dyn)], Text).costs(reads_receiver)],
-        body: format::format,
+        overloads: &[method(&[Text, Sig::List(&Dyn)], Text).costs(estimate_reading_receiver)],
+        body: format::format_template,
     },
-    Function { name: "strings.quote", overloads: &[global(&[Text], Text)], body: quote },
+    Function { name: "strings.quote", overloads: &[global(&[Text], Text)], body: quote_and_escape },
 ];
 
-fn has_text<'a>(run: &mut Run, args: &[Value<'a>]) -> Result<Value<'a>, Fault> {
+fn contains_substring<'a>(run: &mut Run, args: &[Value<'a>]) -> Result<Value<'a>, Fault> {
     let [Value::Text(text), Value::Text(part)] = args else { return Err(Fault::NoSuchOverload) };
-    let text_cost = scaled(run.characters(text)?, CHARACTER);
-    let part_cost = scaled(run.characters(part)?, CHARACTER);
+    let text_cost = scale_rounding_up(run.characters(text)?, CHARACTER_COST);
+    let part_cost = scale_rounding_up(run.characters(part)?, CHARACTER_COST);
     run.charge(text_cost.saturating_mul(part_cost))?;
     run.work(text.len() + part.len())?;
     Ok(Value::Bool(text.contains(&**part)))
 }
 
-fn has_end<'a>(
+fn has_prefix_or_suffix<'a>(
     run: &mut Run,
     args: &[Value<'a>],
     check: fn(&str, &str) -> bool,
 ) -> Result<Value<'a>, Fault> {
-    let [Value::Text(text), Value::Text(end)] = args else { return Err(Fault::NoSuchOverload) };
+    let [Value::Text(text), Value::Text(affix)] = args else { return Err(Fault::NoSuchOverload) };
     run.read(text, 1.0)?;
-    Ok(Value::Bool(check(text, end)))
+    Ok(Value::Bool(check(text, affix)))
 }
 
-fn convert<'a>(
+fn transform_text<'a>(
     run: &mut Run,
     args: &[Value<'a>],
     change: fn(&str) -> String,
@@ -127,7 +131,7 @@ fn convert<'a>(
 }
 
 /// The byte offset of a character; `None` behind the end.
-fn offset(text: &str, position: usize) -> Option<usize> {
+fn byte_offset_of_character(text: &str, position: usize) -> Option<usize> {
     let mut offsets = text.char_indices().map(|(offset, _)| offset).chain([text.len()]);
     offsets.nth(position)
 }
@@ -138,7 +142,7 @@ fn char_at<'a>(run: &mut Run, args: &[Value<'a>]) -> Result<Value<'a>, Fault> {
     };
     run.charge(1)?;
     run.work(text.len())?;
-    let start = offset(text, index(*position, text.len())?)
+    let start = byte_offset_of_character(text, checked_index(*position, text.len())?)
         .ok_or_else(|| Fault::new(format!("index out of range: {position}")))?;
     let length = text[start..].chars().next().map_or(0, char::len_utf8);
     Value::new_text(run, &text[start..start + length])
@@ -146,12 +150,12 @@ fn char_at<'a>(run: &mut Run, args: &[Value<'a>]) -> Result<Value<'a>, Fault> {
 
 /// Charges for a search, as upstream by bytes and rounded down.
 fn charge_search(run: &mut Run, text: &str, part: &str) -> Result<(), Fault> {
-    run.charge((text.len() as f64 * CHARACTER) as u64)?;
+    run.charge((text.len() as f64 * CHARACTER_COST) as u64)?;
     run.work((text.len() + part.len()) * 2)
 }
 
-fn position<'a>(text: &str, found: Option<usize>) -> Value<'a> {
-    Value::Int(found.map_or(-1, |offset| text[..offset].chars().count() as i64))
+fn character_position_of_match<'a>(text: &str, match_offset: Option<usize>) -> Value<'a> {
+    Value::Int(match_offset.map_or(-1, |offset| text[..offset].chars().count() as i64))
 }
 
 fn index_of<'a>(run: &mut Run, args: &[Value<'a>]) -> Result<Value<'a>, Fault> {
@@ -161,9 +165,9 @@ fn index_of<'a>(run: &mut Run, args: &[Value<'a>]) -> Result<Value<'a>, Fault> {
         _ => return Err(Fault::NoSuchOverload),
     };
     charge_search(run, text, part)?;
-    let start = offset(text, index(start, text.len())?)
+    let start = byte_offset_of_character(text, checked_index(start, text.len())?)
         .ok_or_else(|| Fault::new(format!("index out of range: {start}")))?;
-    Ok(position(text, text[start..].find(&**part).map(|found| start + found)))
+    Ok(character_position_of_match(text, text[start..].find(&**part).map(|found| start + found)))
 }
 
 fn last_index_of<'a>(run: &mut Run, args: &[Value<'a>]) -> Result<Value<'a>, Fault> {
@@ -176,14 +180,14 @@ fn last_index_of<'a>(run: &mut Run, args: &[Value<'a>]) -> Result<Value<'a>, Fau
     let end = match last {
         None => text.len(),
         Some(last) => {
-            let last = offset(text, index(last, text.len())?)
+            let last = byte_offset_of_character(text, checked_index(last, text.len())?)
                 .ok_or_else(|| Fault::new(format!("index out of range: {last}")))?;
             // The match may begin at `last` and reach beyond it.
             let end = (last + part.len()).min(text.len());
             (end..=text.len()).find(|end| text.is_char_boundary(*end)).unwrap_or(text.len())
         }
     };
-    Ok(position(text, text[..end].rfind(&**part)))
+    Ok(character_position_of_match(text, text[..end].rfind(&**part)))
 }
 
 fn substring<'a>(run: &mut Run, args: &[Value<'a>]) -> Result<Value<'a>, Fault> {
@@ -199,12 +203,12 @@ fn substring<'a>(run: &mut Run, args: &[Value<'a>]) -> Result<Value<'a>, Fault> 
     {
         return Err(Fault::new(format!("invalid substring range. start: {start}, end: {end}")));
     }
-    let at = |position: i64| {
-        offset(text, index(position, text.len())?)
+    let byte_offset_at = |position: i64| {
+        byte_offset_of_character(text, checked_index(position, text.len())?)
             .ok_or_else(|| Fault::new(format!("index out of range: {position}")))
     };
-    let from = at(start)?;
-    let to = end.map_or(Ok(text.len()), at)?;
+    let from = byte_offset_at(start)?;
+    let to = end.map_or(Ok(text.len()), byte_offset_at)?;
     match text {
         Shared::Borrowed(text) => Ok(Value::text(&text[from..to])),
         Shared::Owned(text) => Value::new_text(run, &text[from..to]),
@@ -212,30 +216,30 @@ fn substring<'a>(run: &mut Run, args: &[Value<'a>]) -> Result<Value<'a>, Fault> 
 }
 
 /// A count that may be negative, for no limit.
-fn limit(number: i64) -> usize {
+fn count_limit(number: i64) -> usize {
     usize::try_from(number).unwrap_or(usize::MAX)
 }
 
 fn replace_text<'a>(run: &mut Run, args: &[Value<'a>]) -> Result<Value<'a>, Fault> {
-    let (text, old, new, most) = match args {
+    let (text, old, new, max_replacements) = match args {
         [Value::Text(text), Value::Text(old), Value::Text(new)] => (text, old, new, usize::MAX),
-        [Value::Text(text), Value::Text(old), Value::Text(new), Value::Int(most)] => {
-            (text, old, new, limit(*most))
+        [Value::Text(text), Value::Text(old), Value::Text(new), Value::Int(max_replacements)] => {
+            (text, old, new, count_limit(*max_replacements))
         }
         _ => return Err(Fault::NoSuchOverload),
     };
     run.read(text, 2.0)?;
     run.work(text.len() * 2)?;
-    let count = text.matches(&**old).take(most).count();
+    let count = text.matches(&**old).take(max_replacements).count();
     run.allocate(text.len().saturating_add(count.saturating_mul(new.len())))?;
     Ok(Value::Text(Shared::Owned(text.replacen(&**old, new, count).into())))
 }
 
 fn split_text<'a>(run: &mut Run, args: &[Value<'a>]) -> Result<Value<'a>, Fault> {
-    let (text, separator, most) = match args {
+    let (text, separator, max_parts) = match args {
         [Value::Text(text), Value::Text(separator)] => (text, separator, usize::MAX),
-        [Value::Text(text), Value::Text(separator), Value::Int(most)] => {
-            (text, separator, limit(*most))
+        [Value::Text(text), Value::Text(separator), Value::Int(max_parts)] => {
+            (text, separator, count_limit(*max_parts))
         }
         _ => return Err(Fault::NoSuchOverload),
     };
@@ -245,7 +249,7 @@ fn split_text<'a>(run: &mut Run, args: &[Value<'a>]) -> Result<Value<'a>, Fault>
     let by_character = separator.is_empty();
     let parts =
         if by_character { text.chars().count() } else { text.matches(&**separator).count() + 1 };
-    let parts = parts.min(most);
+    let parts = parts.min(max_parts);
     run.allocate(parts * 64 + text.len())?;
     let mut items: Vec<&str> = Vec::with_capacity(parts);
     let mut rest = &**text;
@@ -260,10 +264,8 @@ fn split_text<'a>(run: &mut Run, args: &[Value<'a>]) -> Result<Value<'a>, Fault>
     if parts > 0 {
         items.push(rest);
     }
-    Value::list(
-        run,
-        items.into_iter().map(|item| Value::Text(Shared::Owned(item.into()))).collect(),
-    )
+    let values = items.into_iter().map(|item| Value::Text(Shared::Owned(item.into()))).collect();
+    Value::list(run, values)
 }
 
 fn join_texts<'a>(run: &mut Run, args: &[Value<'a>]) -> Result<Value<'a>, Fault> {
@@ -282,7 +284,7 @@ fn join_texts<'a>(run: &mut Run, args: &[Value<'a>]) -> Result<Value<'a>, Fault>
         characters += run.characters(text)? + separator_characters * gap;
         bytes += text.len() + separator.len() * gap as usize;
     }
-    run.charge(scaled(characters, 2.0 * CHARACTER))?;
+    run.charge(scale_rounding_up(characters, 2.0 * CHARACTER_COST))?;
     run.allocate(bytes)?;
     let mut joined = String::with_capacity(bytes);
     for (index, item) in list.iter().enumerate() {
@@ -294,7 +296,7 @@ fn join_texts<'a>(run: &mut Run, args: &[Value<'a>]) -> Result<Value<'a>, Fault>
     Ok(Value::Text(Shared::Owned(joined.into())))
 }
 
-fn quote<'a>(run: &mut Run, args: &[Value<'a>]) -> Result<Value<'a>, Fault> {
+fn quote_and_escape<'a>(run: &mut Run, args: &[Value<'a>]) -> Result<Value<'a>, Fault> {
     let [Value::Text(text)] = args else { return Err(Fault::NoSuchOverload) };
     run.read(text, 1.0)?;
     run.allocate(text.len() * 2 + 2)?;

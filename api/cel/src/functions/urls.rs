@@ -4,18 +4,18 @@ use std::collections::BTreeMap;
 
 use super::Sig::{Bool, Text};
 use super::{Function, Overload, Sig, global, method};
-use crate::estimate::text_to_text;
+use crate::estimate::estimate_text_to_text;
 use crate::run::{Fault, Run};
-use crate::url::{Url, check_request_uri, unescape};
+use crate::url::{Url, check_request_uri, percent_decode};
 use crate::value::{Key, List, Map, Opaque, Shared, Value};
 
 const URL: Sig = Sig::Opaque("kubernetes.URL");
-const PART: &[Overload] = &[method(&[URL], Text)];
+const URL_PART_OVERLOADS: &[Overload] = &[method(&[URL], Text)];
 
 pub(super) const FUNCTIONS: &[Function] = &[
     Function {
         name: "url",
-        overloads: &[global(&[Text], URL).costs(text_to_text)],
+        overloads: &[global(&[Text], URL).costs(estimate_text_to_text)],
         body: |run, args| {
             let [Value::Text(text)] = args else { return Err(Fault::NoSuchOverload) };
             run.read(text, 1.0)?;
@@ -39,33 +39,33 @@ pub(super) const FUNCTIONS: &[Function] = &[
     },
     Function {
         name: "getScheme",
-        overloads: PART,
-        body: |run, args| part(run, args, |url| url.scheme.clone()),
+        overloads: URL_PART_OVERLOADS,
+        body: |run, args| get_url_part(run, args, |url| url.scheme.clone()),
     },
     Function {
         name: "getHost",
-        overloads: PART,
-        body: |run, args| part(run, args, |url| url.host.clone()),
+        overloads: URL_PART_OVERLOADS,
+        body: |run, args| get_url_part(run, args, |url| url.host.clone()),
     },
     Function {
         name: "getHostname",
-        overloads: PART,
-        body: |run, args| part(run, args, |url| url.split_host().0.to_owned()),
+        overloads: URL_PART_OVERLOADS,
+        body: |run, args| get_url_part(run, args, |url| url.hostname_and_port().0.to_owned()),
     },
     Function {
         name: "getPort",
-        overloads: PART,
-        body: |run, args| part(run, args, |url| url.split_host().1.to_owned()),
+        overloads: URL_PART_OVERLOADS,
+        body: |run, args| get_url_part(run, args, |url| url.hostname_and_port().1.to_owned()),
     },
     Function {
         name: "getEscapedPath",
-        overloads: PART,
-        body: |run, args| part(run, args, |url| url.path.clone()),
+        overloads: URL_PART_OVERLOADS,
+        body: |run, args| get_url_part(run, args, |url| url.path.clone()),
     },
     Function {
         name: "getQuery",
         overloads: &[method(&[URL], Sig::Map(&Text, &Sig::List(&Text)))],
-        body: query,
+        body: get_query_parameters,
     },
 ];
 
@@ -83,28 +83,30 @@ impl Opaque for Url {
     }
 }
 
-fn receiver<'v>(run: &mut Run, args: &'v [Value<'_>]) -> Result<&'v Url, Fault> {
+fn charge_and_get_url<'v>(run: &mut Run, args: &'v [Value<'_>]) -> Result<&'v Url, Fault> {
     run.charge(1)?;
     args.first().and_then(Value::downcast).ok_or(Fault::NoSuchOverload)
 }
 
-fn part<'a>(
+fn get_url_part<'a>(
     run: &mut Run,
     args: &[Value<'a>],
     part: fn(&Url) -> String,
 ) -> Result<Value<'a>, Fault> {
-    let text = part(receiver(run, args)?);
+    let text = part(charge_and_get_url(run, args)?);
     Value::new_text(run, &text)
 }
 
-fn query<'a>(run: &mut Run, args: &[Value<'a>]) -> Result<Value<'a>, Fault> {
-    let url = receiver(run, args)?;
+fn get_query_parameters<'a>(run: &mut Run, args: &[Value<'a>]) -> Result<Value<'a>, Fault> {
+    let url = charge_and_get_url(run, args)?;
     run.allocate(url.query.len() * 40)?;
     let mut values: BTreeMap<String, Vec<Value<'a>>> = BTreeMap::new();
     for pair in url.query.split('&').filter(|pair| !pair.is_empty()) {
         let (key, value) = pair.split_once('=').unwrap_or((pair, ""));
         // As upstream, which drops pairs that it cannot read.
-        if let (Some(key), Some(value)) = (query_part(key), query_part(value)) {
+        if let (Some(key), Some(value)) =
+            (decode_query_component(key), decode_query_component(value))
+        {
             values.entry(key).or_default().push(Value::Text(Shared::Owned(value.into())));
         }
     }
@@ -114,7 +116,10 @@ fn query<'a>(run: &mut Run, args: &[Value<'a>]) -> Result<Value<'a>, Fault> {
     Ok(Value::Map(Map::new(entries.collect())))
 }
 
-fn query_part(text: &str) -> Option<String> {
-    let bytes = unescape(&text.replace('+', " "), |_| true).ok().filter(|_| !text.contains(';'))?;
+fn decode_query_component(text: &str) -> Option<String> {
+    if text.contains(';') {
+        return None;
+    }
+    let bytes = percent_decode(&text.replace('+', " "), |_| true).ok()?;
     Some(String::from_utf8_lossy(&bytes).into_owned())
 }

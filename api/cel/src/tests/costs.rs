@@ -2,10 +2,10 @@
 
 use serde_json::json;
 
-use super::check_rule;
+use super::evaluate_rule_with_costs;
 
 #[test]
-fn costs_are_upstreams() {
+fn costs_match_kubernetes() {
     let sample = json!({
         "n": 1, "m": 1, "s": "x", "t": "x", "list": [1], "set": [1], "map": {"*": 1},
         "objs": [{"k": "x", "v": "x", "w": "x"}],
@@ -62,7 +62,7 @@ fn costs_are_upstreams() {
     ];
     let mut wrong = Vec::new();
     for (rule, cost, estimate) in cases {
-        let (result, actual, estimated) = check_rule(rule, &sample, &object);
+        let (result, actual, estimated) = evaluate_rule_with_costs(rule, &sample, &object);
         assert_eq!(result, Ok(true), "{rule}");
         if (actual, estimated) != (cost, estimate) {
             wrong.push(format!("{rule}: {actual}, {estimated} instead of {cost}, {estimate}"));

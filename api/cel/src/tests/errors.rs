@@ -3,12 +3,12 @@
 use proptest::prelude::*;
 use serde_json::json;
 
-use super::{declare, evaluate};
+use super::{decl_from_sample, evaluate};
 use crate::Env;
 
 #[test]
 fn compile_errors_point_at_their_place() {
-    let root = declare(&json!({"name": "x", "count": 1, "list": [1], "obj": {"a": 1}}));
+    let root = decl_from_sample(&json!({"name": "x", "count": 1, "list": [1], "obj": {"a": 1}}));
     let env = Env::new().with_variable("self", root.ty()).with_sizes_of(&root);
     let cases = [
         (
@@ -54,7 +54,7 @@ fn compile_errors_point_at_their_place() {
 }
 
 #[test]
-fn faults_have_upstreams_words() {
+fn evaluation_errors_are_worded_as_in_kubernetes() {
     let cases = [
         ("object.nope == 1", "no such key: nope"),
         ("object['nope'] == 1", "no such key: nope"),

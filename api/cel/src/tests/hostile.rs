@@ -3,7 +3,7 @@
 use serde_json::json;
 use skiff_test_needs::bounded;
 
-use super::{decl, evaluate};
+use super::{evaluate, new_decl};
 use crate::{Budget, DeclKind, Env, Fault, ListDecl, ListOrder, OBJECT_LIMIT, Value};
 
 #[test]
@@ -108,8 +108,8 @@ fn macros_cannot_nest_a_value_without_end() {
 
 #[test]
 fn decoded_bytes_count_as_memory() {
-    let list = ListDecl { items: decl(DeclKind::Bytes, 0, 2), order: ListOrder::Atomic };
-    let root = decl(DeclKind::List(list), 0, 2);
+    let list = ListDecl { items: new_decl(DeclKind::Bytes, 0, 2), order: ListOrder::Atomic };
+    let root = new_decl(DeclKind::List(list), 0, 2);
     let object = json!(["A".repeat(1 << 20)]);
     let env = Env::new().with_variable("self", root.ty());
     for copy in ["self[0]", "self.first()", "self + self", "self.map(b, b)"] {
@@ -122,8 +122,8 @@ fn decoded_bytes_count_as_memory() {
 
 #[test]
 fn decoding_counts_as_work() {
-    let list = ListDecl { items: decl(DeclKind::Duration, 0, 2), order: ListOrder::Atomic };
-    let root = decl(DeclKind::List(list), 0, 2);
+    let list = ListDecl { items: new_decl(DeclKind::Duration, 0, 2), order: ListOrder::Atomic };
+    let root = new_decl(DeclKind::List(list), 0, 2);
     let object = json!(["?".repeat(1 << 20)]);
     let env = Env::new().with_variable("self", root.ty());
     for (times, fault) in [(200, Some(Fault::CostLimit)), (2, None)] {

@@ -31,35 +31,35 @@ fn evaluate(source: &str, object: &Json) -> (Result<String, String>, u64) {
     (text, OBJECT_LIMIT - budget.left())
 }
 
-fn decl(kind: DeclKind, max_size: u64, min_bytes: u64) -> Arc<Decl> {
+fn new_decl(kind: DeclKind, max_size: u64, min_bytes: u64) -> Arc<Decl> {
     Arc::new(Decl { kind, max_size, min_bytes })
 }
 
 /// The declaration of data that looks like `sample`, with the sizes that upstream
 /// assumes where a schema has no limits.
-fn declare(sample: &Json) -> Arc<Decl> {
-    const REQUEST: u64 = 3 * 1024 * 1024 - 2;
+fn decl_from_sample(sample: &Json) -> Arc<Decl> {
+    const MAX_REQUEST_BYTES: u64 = 3 * 1024 * 1024 - 2;
     match sample {
-        Json::Bool(_) => decl(DeclKind::Bool, 0, 4),
-        Json::Number(number) if number.is_f64() => decl(DeclKind::Double, 0, 1),
-        Json::Number(_) => decl(DeclKind::Int, 0, 1),
-        Json::String(_) => decl(DeclKind::Text, REQUEST, 2),
+        Json::Bool(_) => new_decl(DeclKind::Bool, 0, 4),
+        Json::Number(number) if number.is_f64() => new_decl(DeclKind::Double, 0, 1),
+        Json::Number(_) => new_decl(DeclKind::Int, 0, 1),
+        Json::String(_) => new_decl(DeclKind::Text, MAX_REQUEST_BYTES, 2),
         Json::Array(items) => {
-            let items = declare(&items[0]);
-            let most = REQUEST / (items.min_bytes + 1);
-            decl(DeclKind::List(ListDecl { items, order: ListOrder::Atomic }), most, 2)
+            let items = decl_from_sample(&items[0]);
+            let max_items = MAX_REQUEST_BYTES / (items.min_bytes + 1);
+            new_decl(DeclKind::List(ListDecl { items, order: ListOrder::Atomic }), max_items, 2)
         }
         Json::Object(map) if map.contains_key("*") => {
-            let values = declare(&map["*"]);
-            let most = REQUEST / (values.min_bytes + 6);
-            decl(DeclKind::Map(values), most, 2)
+            let values = decl_from_sample(&map["*"]);
+            let max_entries = MAX_REQUEST_BYTES / (values.min_bytes + 6);
+            new_decl(DeclKind::Map(values), max_entries, 2)
         }
         Json::Object(map) => {
             let field = |(name, value): (&String, &Json)| {
-                (name.clone(), FieldDecl { json_name: name.clone(), decl: declare(value) })
+                (name.clone(), FieldDecl { json_name: name.clone(), decl: decl_from_sample(value) })
             };
             let fields = map.iter().map(field).collect();
-            decl(DeclKind::Object(ObjectDecl { name: String::new(), fields }), 0, 2)
+            new_decl(DeclKind::Object(ObjectDecl { name: String::new(), fields }), 0, 2)
         }
         Json::Null => ANY.clone(),
     }
@@ -67,8 +67,12 @@ fn declare(sample: &Json) -> Arc<Decl> {
 
 /// Result, cost and estimated cost of a rule over declared data. `"*"` in the sample
 /// declares a map.
-fn check_rule(source: &str, sample: &Json, object: &Json) -> (Result<bool, String>, u64, u64) {
-    let root = declare(sample);
+fn evaluate_rule_with_costs(
+    source: &str,
+    sample: &Json,
+    object: &Json,
+) -> (Result<bool, String>, u64, u64) {
+    let root = decl_from_sample(sample);
     let env = Env::new().with_variable("self", root.ty()).with_sizes_of(&root);
     let program = env.compile(source).unwrap_or_else(|err| panic!("{source}: {err}"));
     let mut budget = Budget::new(OBJECT_LIMIT);
@@ -92,6 +96,6 @@ fn declared_data_has_its_types() {
         "has(self.m.k) && !has(self.m.x)",
         "self.m == {'k': 'v'}",
     ] {
-        assert_eq!(check_rule(rule, &sample, &object).0, Ok(true), "{rule}");
+        assert_eq!(evaluate_rule_with_costs(rule, &sample, &object).0, Ok(true), "{rule}");
     }
 }

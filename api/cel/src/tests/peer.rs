@@ -10,8 +10,8 @@ use super::evaluate;
 
 /// Literals and forms of a type. `I`, `B`, `T` and `L` stand for an integer, a boolean, a
 /// text and a list of integers.
-fn grammar(of: char) -> Option<[&'static str; 2]> {
-    Some(match of {
+fn grammar_for_type(type_letter: char) -> Option<[&'static str; 2]> {
+    Some(match type_letter {
         'I' => [
             "0;1;2;-3;7;9223372036854775807",
             "I + I;I - I * I;I / I;I % I;size(T);L.size();L[I];B ? I : I;int(string(I))",
@@ -26,17 +26,19 @@ fn grammar(of: char) -> Option<[&'static str; 2]> {
     })
 }
 
-fn expression(of: char, depth: u32) -> BoxedStrategy<String> {
-    let Some([literals, forms]) = grammar(of) else { return Just(of.to_string()).boxed() };
+fn random_expression(type_letter: char, depth: u32) -> BoxedStrategy<String> {
+    let Some([literals, forms]) = grammar_for_type(type_letter) else {
+        return Just(type_letter.to_string()).boxed();
+    };
     let choices: Vec<&str> = if depth == 0 { literals } else { forms }.split(';').collect();
     let parts = move |form: &str| -> Vec<_> {
-        form.chars().map(|part| expression(part, depth.saturating_sub(1))).collect()
+        form.chars().map(|part| random_expression(part, depth.saturating_sub(1))).collect()
     };
     select(choices).prop_flat_map(parts).prop_map(|parts| format!("({})", parts.concat())).boxed()
 }
 
 /// The peer's result as JSON text; `None` for an error.
-fn peer(source: &str) -> Option<String> {
+fn evaluate_with_cel_crate(source: &str) -> Option<String> {
     let env = Arc::new(cel::Env::stdlib());
     let program = env.compile(source).unwrap();
     let value = program.execute(&cel::Context::with_env(env)).ok()?;
@@ -45,12 +47,15 @@ fn peer(source: &str) -> Option<String> {
 
 proptest! {
     #[test]
-    fn results_and_failures_are_the_peers(
-        source in (select(&['I', 'B', 'T', 'L'][..]), 1..4u32).prop_flat_map(|(of, depth)| expression(of, depth))
+    fn results_and_failures_match_the_cel_crate(
+        source in (select(&['I', 'B', 'T', 'L'][..]), 1..4u32)
+            .prop_flat_map(|(type_letter, depth)| random_expression(type_letter, depth))
     ) {
-        // The peer's parser needs a large stack in a debug build.
-        let (text, thread) = (source.clone(), std::thread::Builder::new().stack_size(64 << 20));
-        let expected = thread.spawn(move || peer(&text)).unwrap().join().unwrap();
+        let text = source.clone();
+        // The parser of the crate `cel` needs a large stack in a debug build.
+        let builder = std::thread::Builder::new().stack_size(64 << 20);
+        let thread = builder.spawn(move || evaluate_with_cel_crate(&text)).unwrap();
+        let expected = thread.join().unwrap();
         prop_assert_eq!(evaluate(&source, &json!({})).0.ok(), expected);
     }
 }

@@ -4,7 +4,7 @@ use serde_json::json;
 
 use super::evaluate;
 
-fn all_true(expressions: &[&str]) {
+fn assert_all_true(expressions: &[&str]) {
     let object = json!({
         "name": "web",
         "replicas": 3,
@@ -19,7 +19,7 @@ fn all_true(expressions: &[&str]) {
 
 #[test]
 fn literals_and_operators() {
-    all_true(&[
+    assert_all_true(&[
         "1 + 2 * 3 == 7 && (1 + 2) * 3 == 9 && 7 / 2 == 3 && 7 % 4 == 3 && -7 / 2 == -3",
         "7.0 / 2.0 == 3.5 && 2u + 3u == 5u && 0xff == 255 && 1e3 == 1000.0 && .5 == 0.5",
         "-9223372036854775808 < 0 && - -1 == 1 && !!true",
@@ -40,7 +40,7 @@ fn literals_and_operators() {
 
 #[test]
 fn fields_and_keys() {
-    all_true(&[
+    assert_all_true(&[
         "object.name == 'web' && object['name'] == 'web' && object.labels.app == 'web'",
         "has(object.labels.app) && !has(object.labels.x) && has(object.none)",
         "object.none == null && object.?x.y.orValue(5) == 5 && object.?replicas.value() == 3",
@@ -54,7 +54,7 @@ fn fields_and_keys() {
 
 #[test]
 fn macros() {
-    all_true(&[
+    assert_all_true(&[
         "[1, 2, 3].all(x, x > 0) && ![1, 2, 3].all(x, x > 1) && [].all(x, false)",
         "[1, 2, 3].exists(x, x > 2) && ![1, 2, 3].exists(x, x > 3) && ![].exists(x, true)",
         "[1, 2, 3].exists_one(x, x > 2) && ![1, 2, 3].exists_one(x, x > 1)",
@@ -76,7 +76,7 @@ fn macros() {
 
 #[test]
 fn optionals() {
-    all_true(&[
+    assert_all_true(&[
         "optional.of(1).hasValue() && !optional.none().hasValue()",
         "optional.of(1).value() == 1 && optional.none().orValue(2) == 2",
         "optional.none().or(optional.of(3)).value() == 3",
@@ -93,7 +93,7 @@ fn optionals() {
 
 #[test]
 fn conversions_and_times() {
-    all_true(&[
+    assert_all_true(&[
         "int('42') == 42 && int(4.9) == 4 && int(5u) == 5 && uint('7') == 7u && double('1.5') == 1.5",
         "string(42) == '42' && string(10.5) == '10.5' && string(true) == 'true'",
         "string(1e6) == '1e+06' && string(0.00001) == '1e-05' && string(b'abc') == 'abc'",
@@ -117,7 +117,7 @@ fn conversions_and_times() {
 
 #[test]
 fn strings() {
-    all_true(&[
+    assert_all_true(&[
         "'hello'.startsWith('he') && 'hello'.endsWith('lo') && 'hello'.contains('ell')",
         "size('Rook 👑') == 6 && 'Rook 👑'.charAt(5) == '👑' && 'abc'.charAt(3) == ''",
         "'hello mellow'.indexOf('ello') == 1 && 'hello mellow'.indexOf('ello', 2) == 7",
@@ -144,7 +144,7 @@ fn strings() {
 
 #[test]
 fn lists_and_sets() {
-    all_true(&[
+    assert_all_true(&[
         "[1, 2, 2].isSorted() && !['b', 'a'].isSorted() && [].isSorted()",
         "[1, 3].sum() == 4 && [1.5, 2.5].sum() == 4.0 && [duration('1s'), duration('2s')].sum() == duration('3s')",
         "[1, 3].max() == 3 && ['a', 'c'].min() == 'a' && [].sum() == 0",
@@ -161,7 +161,7 @@ fn lists_and_sets() {
 
 #[test]
 fn libraries() {
-    all_true(&[
+    assert_all_true(&[
         "url('/a?k=v#part').getQuery() == {'k': ['v']} && type(ip('::1')) == net.IP",
         "'abc 123'.matches('^[a-z]+ \\\\d+$') && matches('abc', 'b')",
         "'abc 123'.find('[0-9]+') == '123' && 'abc'.find('x') == ''",

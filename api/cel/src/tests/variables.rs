@@ -4,7 +4,7 @@ use crate::{Budget, CALL_LIMIT, Env, OBJECT_LIMIT, Scope, Type};
 
 /// Result and remaining budget for the last of `count` variables behind `first`. In `next`,
 /// `$` is the variable before.
-fn chain(first: &str, next: &str, count: usize, cost: u64) -> (String, Budget) {
+fn evaluate_variable_chain(first: &str, next: &str, count: usize, cost: u64) -> (String, Budget) {
     let env = Env::new().with_variable("variables", Type::Dyn);
     let sources = (0..count).map(|before| next.replace('$', &format!("variables.v{before}")));
     let variables: Vec<_> = (0..)
@@ -35,22 +35,22 @@ fn chains_of_any_length_fit_the_stack() {
         ("variables.v150", "$", 150, "depends on itself"),
     ];
     for (first, next, count, expected) in cases {
-        let (result, _) = chain(first, next, count, OBJECT_LIMIT);
+        let (result, _) = evaluate_variable_chain(first, next, count, OBJECT_LIMIT);
         assert!(result.ends_with(expected), "{first}, {next}: {result}");
     }
 }
 
 #[test]
 fn a_chain_costs_the_sum_of_its_variables() {
-    let (_, budget) = chain("0", "$ + 1", 1_000, OBJECT_LIMIT);
+    let (_, budget) = evaluate_variable_chain("0", "$ + 1", 1_000, OBJECT_LIMIT);
     assert_eq!(OBJECT_LIMIT - budget.left(), 3 * 1_000 + 2);
 }
 
 #[test]
 fn variables_share_memory_and_work() {
     // Both cost next to nothing by upstream's figures.
-    let copies = chain("lists.range(100000)", "$ + [1]", 20, OBJECT_LIMIT);
-    let reads = chain(
+    let copies = evaluate_variable_chain("lists.range(100000)", "$ + [1]", 20, OBJECT_LIMIT);
+    let reads = evaluate_variable_chain(
         &format!("'{}'", "a".repeat(90_000)),
         "lists.range(1000).all(n, size($) > 0) ? $ : ''",
         20,

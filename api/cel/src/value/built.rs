@@ -17,11 +17,11 @@ pub(super) const MAX_DEPTH: usize = 200;
 #[derive(Debug)]
 pub struct Built<T> {
     contents: T,
-    extent: Extent,
+    depth_and_bytes: DepthAndBytes,
 }
 
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Extent {
+pub(super) struct DepthAndBytes {
     /// Levels, without those of borrowed data.
     depth: usize,
     /// Length of the byte sequences directly inside. Declared data is decoded from base64
@@ -29,24 +29,30 @@ pub(super) struct Extent {
     bytes: usize,
 }
 
-impl Extent {
+impl DepthAndBytes {
     /// The extent of a container of these values.
-    pub(super) fn around<'v, 'a: 'v>(values: impl Iterator<Item = &'v Value<'a>>) -> Extent {
-        values.fold(Extent { depth: 1, bytes: 0 }, |all, value| {
-            let own = if let Value::Bytes(Shared::Owned(bytes)) = value { bytes.len() } else { 0 };
-            Extent { depth: all.depth.max(value.extent().depth + 1), bytes: all.bytes + own }
-        })
+    pub(super) fn of_container<'v, 'a: 'v>(
+        values: impl Iterator<Item = &'v Value<'a>>,
+    ) -> DepthAndBytes {
+        let mut container = DepthAndBytes { depth: 1, bytes: 0 };
+        for value in values {
+            container.depth = container.depth.max(value.depth_and_bytes().depth + 1);
+            if let Value::Bytes(Shared::Owned(bytes)) = value {
+                container.bytes += bytes.len();
+            }
+        }
+        container
     }
 
     /// Shared contents were charged when they were new.
-    fn behind<T: ?Sized>(self, owner: &Rc<T>) -> Extent {
-        if Rc::strong_count(owner) == 1 { self } else { Extent { bytes: 0, ..self } }
+    fn without_bytes_if_shared<T: ?Sized>(self, owner: &Rc<T>) -> DepthAndBytes {
+        if Rc::strong_count(owner) == 1 { self } else { DepthAndBytes { bytes: 0, ..self } }
     }
 }
 
 impl<T> Built<T> {
-    pub(super) fn new(extent: Extent, contents: T) -> Rc<Self> {
-        Rc::new(Built { contents, extent })
+    pub(super) fn new(depth_and_bytes: DepthAndBytes, contents: T) -> Rc<Self> {
+        Rc::new(Built { contents, depth_and_bytes })
     }
 }
 
@@ -60,31 +66,33 @@ impl<T> Deref for Built<T> {
 
 impl Value<'_> {
     /// Checks the depth of a step's result, and charges for its new byte sequences.
-    pub(crate) fn admit(&self, run: &mut Run) -> Result<(), Fault> {
-        match self.extent() {
-            Extent { depth, .. } if depth > MAX_DEPTH => Err(too_deep()),
-            Extent { depth, bytes: 0 } => run.work(depth),
-            Extent { bytes, .. } => run.allocate(bytes),
+    pub(crate) fn check_depth_and_charge(&self, run: &mut Run) -> Result<(), Fault> {
+        match self.depth_and_bytes() {
+            DepthAndBytes { depth, .. } if depth > MAX_DEPTH => Err(nesting_limit_error()),
+            DepthAndBytes { depth, bytes: 0 } => run.work(depth),
+            DepthAndBytes { bytes, .. } => run.allocate(bytes),
         }
     }
 
-    fn extent(&self) -> Extent {
+    fn depth_and_bytes(&self) -> DepthAndBytes {
         match self {
             Value::Bytes(Shared::Owned(bytes)) => {
-                Extent { depth: 0, bytes: bytes.len() }.behind(bytes)
+                DepthAndBytes { depth: 0, bytes: bytes.len() }.without_bytes_if_shared(bytes)
             }
-            Value::List(List::Built(built, _)) => built.extent.behind(built),
-            Value::Map(Map::Built(built)) => built.extent.behind(built),
-            Value::Map(Map::Message(built)) => built.extent.behind(built),
+            Value::List(List::Built(built, _)) => {
+                built.depth_and_bytes.without_bytes_if_shared(built)
+            }
+            Value::Map(Map::Built(built)) => built.depth_and_bytes.without_bytes_if_shared(built),
+            Value::Map(Map::Message(built)) => built.depth_and_bytes.without_bytes_if_shared(built),
             Value::Optional(Some(inner)) => {
-                let extent = inner.extent().behind(inner);
-                Extent { depth: extent.depth + 1, ..extent }
+                let inner_size = inner.depth_and_bytes().without_bytes_if_shared(inner);
+                DepthAndBytes { depth: inner_size.depth + 1, ..inner_size }
             }
-            _ => Extent::default(),
+            _ => DepthAndBytes::default(),
         }
     }
 }
 
-pub(super) fn too_deep() -> Fault {
+pub(super) fn nesting_limit_error() -> Fault {
     Fault::new(format!("a value exceeds the limit of {MAX_DEPTH} nested levels"))
 }

@@ -10,7 +10,7 @@ use crate::types::ListOrder;
 
 /// Whether two values are equal. Numbers of different types can be; values of other
 /// different types are not.
-pub(crate) fn equal<'a>(run: &mut Run, a: &Value<'a>, b: &Value<'a>) -> Result<bool, Fault> {
+pub(crate) fn values_equal<'a>(run: &mut Run, a: &Value<'a>, b: &Value<'a>) -> Result<bool, Fault> {
     run.work(40 + a.comparison_work().min(b.comparison_work()))?;
     Ok(match (a, b) {
         (Value::Null, Value::Null) => true,
@@ -20,36 +20,38 @@ pub(crate) fn equal<'a>(run: &mut Run, a: &Value<'a>, b: &Value<'a>) -> Result<b
         (Value::Text(a), Value::Text(b)) => **a == **b,
         (Value::Bytes(a), Value::Bytes(b)) => **a == **b,
         (Value::Type(a), Value::Type(b)) => **a == **b,
-        (Value::List(a), Value::List(b)) => equal_lists(run, a, b)?,
-        (Value::Map(a), Value::Map(b)) => equal_maps(run, a, b)?,
+        (Value::List(a), Value::List(b)) => lists_equal(run, a, b)?,
+        (Value::Map(a), Value::Map(b)) => maps_equal(run, a, b)?,
         (Value::Optional(a), Value::Optional(b)) => match (a, b) {
-            (Some(a), Some(b)) => equal(run, a, b)?,
+            (Some(a), Some(b)) => values_equal(run, a, b)?,
             _ => a.is_none() && b.is_none(),
         },
         (Value::Opaque(a), Value::Opaque(b)) => a.type_name() == b.type_name() && a.equals(&**b),
-        _ => numbers(a, b) == Some(Ordering::Equal),
+        _ => compare_numbers(a, b) == Some(Ordering::Equal),
     })
 }
 
-fn equal_lists<'a>(run: &mut Run, a: &List<'a>, b: &List<'a>) -> Result<bool, Fault> {
+fn lists_equal<'a>(run: &mut Run, a: &List<'a>, b: &List<'a>) -> Result<bool, Fault> {
     if a.len() != b.len() {
         return Ok(false);
     }
-    let mut moved = None;
+    let mut lookup = None;
     for (index, item) in a.iter().enumerate() {
         // Items of a set or a keyed list usually keep their place, too.
         if let Some(other) = b.get(index)
-            && equal(run, &item, &other)?
+            && values_equal(run, &item, &other)?
         {
             continue;
         }
-        let found = match (a.order(), &mut moved) {
+        let index_in_b = match (a.order(), &mut lookup) {
             (ListOrder::Atomic, _) => None,
-            (order, None) => moved.insert(ItemIndex::new(run, b, order)?).find(run, &item)?,
-            (_, Some(moved)) => moved.find(run, &item)?,
+            (order, None) => {
+                lookup.insert(ListItemIndex::new(run, b, order)?).find_position(run, &item)?
+            }
+            (_, Some(lookup)) => lookup.find_position(run, &item)?,
         };
-        match found.and_then(|index| b.get(index)) {
-            Some(other) if equal(run, &item, &other)? => {}
+        match index_in_b.and_then(|index| b.get(index)) {
+            Some(other) if values_equal(run, &item, &other)? => {}
             _ => return Ok(false),
         }
     }
@@ -57,13 +59,13 @@ fn equal_lists<'a>(run: &mut Run, a: &List<'a>, b: &List<'a>) -> Result<bool, Fa
 }
 
 /// The index of the first item that is equal to `wanted`.
-pub(crate) fn position<'a>(
+pub(crate) fn position_of_equal_item<'a>(
     run: &mut Run,
     items: impl Iterator<Item = Value<'a>>,
     wanted: &Value<'a>,
 ) -> Result<Option<usize>, Fault> {
     for (index, item) in items.enumerate() {
-        if equal(run, &item, wanted)? {
+        if values_equal(run, &item, wanted)? {
             return Ok(Some(index));
         }
     }
@@ -71,93 +73,120 @@ pub(crate) fn position<'a>(
 }
 
 /// Finds items of a set or a keyed list in constant time.
-pub(crate) struct ItemIndex<'a> {
+pub(crate) struct ListItemIndex<'a> {
     list: List<'a>,
     order: &'a ListOrder,
     by_hash: HashMap<u64, Vec<usize>>,
 }
 
-impl<'a> ItemIndex<'a> {
+impl<'a> ListItemIndex<'a> {
     pub(crate) fn new(run: &mut Run, list: &List<'a>, order: &'a ListOrder) -> Result<Self, Fault> {
         run.work(list.len() * 100)?;
-        let mut index = ItemIndex { list: list.clone(), order, by_hash: HashMap::new() };
-        for (at, item) in list.iter().enumerate() {
-            let hash = index.identity(run, &item)?;
-            index.by_hash.entry(hash).or_default().push(at);
+        let mut index = ListItemIndex { list: list.clone(), order, by_hash: HashMap::new() };
+        for (position, item) in list.iter().enumerate() {
+            let hash = index.identity_hash(run, &item)?;
+            index.by_hash.entry(hash).or_default().push(position);
         }
         Ok(index)
     }
 
     /// The index of the item that is the same one.
-    pub(crate) fn find(&self, run: &mut Run, item: &Value<'a>) -> Result<Option<usize>, Fault> {
-        for &at in self.by_hash.get(&self.identity(run, item)?).into_iter().flatten() {
-            if let Some(other) = self.list.get(at)
-                && same(run, &other, item, self.order)?
+    pub(crate) fn find_position(
+        &self,
+        run: &mut Run,
+        item: &Value<'a>,
+    ) -> Result<Option<usize>, Fault> {
+        let hash = self.identity_hash(run, item)?;
+        let Some(positions) = self.by_hash.get(&hash) else { return Ok(None) };
+        for &position in positions {
+            if let Some(other) = self.list.get(position)
+                && is_same_list_item(run, &other, item, self.order)?
             {
-                return Ok(Some(at));
+                return Ok(Some(position));
             }
         }
         Ok(None)
     }
 
-    fn identity(&self, run: &mut Run, item: &Value<'a>) -> Result<u64, Fault> {
+    fn identity_hash(&self, run: &mut Run, item: &Value<'a>) -> Result<u64, Fault> {
         let state = self.by_hash.hasher();
-        let (ListOrder::Map(keys), Value::Map(map)) = (self.order, item) else {
-            return hash(run, state, item);
-        };
-        hash_all(run, state, keys.iter().map(|key| map.by_json_name(key).unwrap_or(Value::Null)))
+        if let ListOrder::Map(keys) = self.order
+            && let Value::Map(map) = item
+        {
+            let key_values =
+                keys.iter().map(|key| map.get_by_json_name(key).unwrap_or(Value::Null));
+            return hash_ignoring_order(run, state, key_values);
+        }
+        hash_value(run, state, item)
     }
 }
 
 /// A hash that equal values share.
-fn hash(run: &mut Run, state: &RandomState, value: &Value<'_>) -> Result<u64, Fault> {
+fn hash_value(run: &mut Run, state: &RandomState, value: &Value<'_>) -> Result<u64, Fault> {
     run.work(40 + value.comparison_work() * 8)?;
-    let number = |number: f64| state.hash_one(number.abs().to_bits());
+    let hash_number = |number: f64| state.hash_one(number.abs().to_bits());
     Ok(match value {
-        Value::Int(value) | Value::Duration(value) => number(*value as f64),
-        Value::Uint(value) => number(*value as f64),
-        Value::Double(value) => number(*value),
+        Value::Int(value) | Value::Duration(value) => hash_number(*value as f64),
+        Value::Uint(value) => hash_number(*value as f64),
+        Value::Double(value) => hash_number(*value),
         Value::Text(text) => state.hash_one(&**text),
         Value::Bytes(bytes) => state.hash_one(&**bytes),
         Value::Timestamp(time) => state.hash_one(time),
-        Value::List(list) => hash_all(run, state, list.iter())?,
-        Value::Map(map) => hash_all(run, state, map.entries().flat_map(<[_; 2]>::from))?,
+        Value::List(list) => hash_ignoring_order(run, state, list.iter())?,
+        Value::Map(map) => hash_ignoring_order(run, state, map.entries().flat_map(<[_; 2]>::from))?,
         _ => 0,
     })
 }
 
 /// A hash of values in any order.
-fn hash_all<'a>(
+fn hash_ignoring_order<'a>(
     run: &mut Run,
     state: &RandomState,
     values: impl Iterator<Item = Value<'a>>,
 ) -> Result<u64, Fault> {
     let mut sum = 0_u64;
     for value in values {
-        sum = sum.wrapping_add(hash(run, state, &value)?);
+        sum = sum.wrapping_add(hash_value(run, state, &value)?);
     }
     Ok(sum)
 }
 
 /// Whether two items are the same one: equal in a set, with equal keys in a keyed list.
-fn same<'a>(run: &mut Run, a: &Value<'a>, b: &Value<'a>, order: &ListOrder) -> Result<bool, Fault> {
-    let (ListOrder::Map(keys), Value::Map(a), Value::Map(b)) = (order, a, b) else {
-        return equal(run, a, b);
-    };
+fn is_same_list_item<'a>(
+    run: &mut Run,
+    a: &Value<'a>,
+    b: &Value<'a>,
+    order: &ListOrder,
+) -> Result<bool, Fault> {
+    if let ListOrder::Map(keys) = order
+        && let Value::Map(a) = a
+        && let Value::Map(b) = b
+    {
+        return key_fields_equal(run, a, b, keys);
+    }
+    values_equal(run, a, b)
+}
+
+fn key_fields_equal<'a>(
+    run: &mut Run,
+    a: &Map<'a>,
+    b: &Map<'a>,
+    keys: &[String],
+) -> Result<bool, Fault> {
     run.work(keys.len() * 20)?;
     for key in keys {
-        let same = match (a.by_json_name(key), b.by_json_name(key)) {
-            (Some(a), Some(b)) => equal(run, &a, &b)?,
+        let is_key_equal = match (a.get_by_json_name(key), b.get_by_json_name(key)) {
+            (Some(a), Some(b)) => values_equal(run, &a, &b)?,
             (a, b) => a.is_none() && b.is_none(),
         };
-        if !same {
+        if !is_key_equal {
             return Ok(false);
         }
     }
     Ok(true)
 }
 
-fn equal_maps<'a>(run: &mut Run, a: &Map<'a>, b: &Map<'a>) -> Result<bool, Fault> {
+fn maps_equal<'a>(run: &mut Run, a: &Map<'a>, b: &Map<'a>) -> Result<bool, Fault> {
     if a.size() != b.size() || matches!(a, Map::Record(_)) {
         return Ok(false);
     }
@@ -165,11 +194,11 @@ fn equal_maps<'a>(run: &mut Run, a: &Map<'a>, b: &Map<'a>) -> Result<bool, Fault
     for (key, value) in a.entries() {
         run.work(key.comparison_work())?;
         let other = match &key {
-            Value::Text(name) => b.by_json_name(name),
+            Value::Text(name) => b.get_by_json_name(name),
             _ => b.get(&key),
         };
         match other {
-            Some(other) if equal(run, &value, &other)? => {}
+            Some(other) if values_equal(run, &value, &other)? => {}
             _ => return Ok(false),
         }
     }
@@ -177,7 +206,7 @@ fn equal_maps<'a>(run: &mut Run, a: &Map<'a>, b: &Map<'a>) -> Result<bool, Fault
 }
 
 /// The order of two values; `None` if they have none, as NaN or a string and a number.
-pub(crate) fn order(
+pub(crate) fn compare_values(
     run: &mut Run,
     a: &Value<'_>,
     b: &Value<'_>,
@@ -200,21 +229,23 @@ fn partial_order(a: &Value<'_>, b: &Value<'_>) -> Option<Ordering> {
         (Value::Timestamp(a), Value::Timestamp(b)) => Some(a.cmp(b)),
         (Value::Text(a), Value::Text(b)) => Some((**a).cmp(&**b)),
         (Value::Bytes(a), Value::Bytes(b)) => Some((**a).cmp(&**b)),
-        _ => numbers(a, b),
+        _ => compare_numbers(a, b),
     }
 }
 
 /// The order of two numbers, whatever their types.
-fn numbers(a: &Value<'_>, b: &Value<'_>) -> Option<Ordering> {
+fn compare_numbers(a: &Value<'_>, b: &Value<'_>) -> Option<Ordering> {
     match (a, b) {
         (Value::Double(a), Value::Double(b)) => a.partial_cmp(b),
-        (Value::Double(a), b) => against_integer(*a, integer(b)?),
-        (a, Value::Double(b)) => against_integer(*b, integer(a)?).map(Ordering::reverse),
-        _ => Some(integer(a)?.cmp(&integer(b)?)),
+        (Value::Double(a), b) => compare_double_with_integer(*a, integer_as_i128(b)?),
+        (a, Value::Double(b)) => {
+            compare_double_with_integer(*b, integer_as_i128(a)?).map(Ordering::reverse)
+        }
+        _ => Some(integer_as_i128(a)?.cmp(&integer_as_i128(b)?)),
     }
 }
 
-fn integer(value: &Value<'_>) -> Option<i128> {
+fn integer_as_i128(value: &Value<'_>) -> Option<i128> {
     match value {
         Value::Int(value) => Some(i128::from(*value)),
         Value::Uint(value) => Some(i128::from(*value)),
@@ -223,15 +254,13 @@ fn integer(value: &Value<'_>) -> Option<i128> {
 }
 
 /// Compares exactly: 2^53+1 is not equal to a double.
-fn against_integer(double: f64, integer: i128) -> Option<Ordering> {
+fn compare_double_with_integer(double: f64, integer: i128) -> Option<Ordering> {
     if double.is_nan() {
         return None;
     }
     // The cast saturates far beyond all integers.
     let whole = double.trunc() as i128;
-    Some(
-        whole
-            .cmp(&integer)
-            .then_with(|| double.fract().partial_cmp(&0.0).unwrap_or(Ordering::Equal)),
-    )
+    // If the whole part is equal to the integer, the sign of the fraction decides.
+    let by_fraction = || double.fract().partial_cmp(&0.0).unwrap_or(Ordering::Equal);
+    Some(whole.cmp(&integer).then_with(by_fraction))
 }

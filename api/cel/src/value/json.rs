@@ -4,13 +4,13 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Number, Value as Json};
 
-use super::built::{MAX_DEPTH, too_deep};
+use super::built::{MAX_DEPTH, nesting_limit_error};
 use super::{Key, List, Map, Shared, Value, time};
-use crate::run::{Fault, owe};
+use crate::run::{Fault, record_uncounted_work};
 use crate::types::{Decl, DeclKind};
 
 /// Memory of a value as JSON. The largest objects of real clusters fit.
-const JSON_LIMIT: usize = 32 << 20;
+const JSON_MEMORY_LIMIT: usize = 32 << 20;
 
 /// Memory of a JSON object's first entry: a node of a B-tree.
 const OBJECT_BYTES: usize = 600;
@@ -22,8 +22,8 @@ impl<'a> Value<'a> {
         match json {
             Json::Null => Value::Null,
             Json::Bool(value) => Value::Bool(*value),
-            Json::Number(number) => from_number(number, decl),
-            Json::String(text) => from_text(text, decl),
+            Json::Number(number) => value_from_json_number(number, decl),
+            Json::String(text) => value_from_json_string(text, decl),
             Json::Array(items) => Value::List(List::Json(items, decl)),
             Json::Object(map) => Value::Map(Map::Json(map, decl)),
         }
@@ -32,36 +32,36 @@ impl<'a> Value<'a> {
     /// The value as JSON. Fails for types that JSON does not have, and for values that are
     /// too large or too deep.
     pub fn to_json(&self) -> Result<Json, Fault> {
-        self.measure(MAX_DEPTH, &mut 0)?;
-        self.expand()
+        self.check_json_size(MAX_DEPTH, &mut 0)?;
+        self.to_json_unchecked()
     }
 
     /// Adds the value's memory as JSON to `bytes`. A part that the value shares counts each
     /// time, as it is copied each time.
-    fn measure(&self, levels: usize, bytes: &mut usize) -> Result<(), Fault> {
-        let levels = levels.checked_sub(1).ok_or_else(too_deep)?;
+    fn check_json_size(&self, levels: usize, bytes: &mut usize) -> Result<(), Fault> {
+        let levels = levels.checked_sub(1).ok_or_else(nesting_limit_error)?;
         *bytes += size_of::<Json>();
         match self {
             Value::Text(text) => *bytes += text.len(),
             Value::Bytes(raw) => *bytes += raw.len() * 2,
-            Value::Optional(Some(value)) => value.measure(levels, bytes)?,
+            Value::Optional(Some(value)) => value.check_json_size(levels, bytes)?,
             Value::List(list) => {
                 for item in list.iter() {
-                    item.measure(levels, bytes)?;
+                    item.check_json_size(levels, bytes)?;
                 }
             }
             Value::Map(map) => {
                 *bytes += OBJECT_BYTES;
                 for part in map.entries().flat_map(<[_; 2]>::from) {
-                    part.measure(levels, bytes)?;
+                    part.check_json_size(levels, bytes)?;
                 }
             }
             _ => {}
         }
-        if *bytes > JSON_LIMIT { Err(Fault::CostLimit) } else { Ok(()) }
+        if *bytes > JSON_MEMORY_LIMIT { Err(Fault::CostLimit) } else { Ok(()) }
     }
 
-    fn expand(&self) -> Result<Json, Fault> {
+    fn to_json_unchecked(&self) -> Result<Json, Fault> {
         Ok(match self {
             Value::Null => Json::Null,
             Value::Bool(value) => Json::Bool(*value),
@@ -83,7 +83,7 @@ impl<'a> Value<'a> {
             Value::List(list) => {
                 let mut items = Vec::with_capacity(list.len());
                 for item in list.iter() {
-                    items.push(item.expand()?);
+                    items.push(item.to_json_unchecked()?);
                 }
                 Json::Array(items)
             }
@@ -94,11 +94,11 @@ impl<'a> Value<'a> {
                     let Some(Key::Text(key)) = Key::new(&key) else {
                         return Err(Fault::new("keys of JSON objects must be strings"));
                     };
-                    object.insert(key.to_string(), value.expand()?);
+                    object.insert(key.to_string(), value.to_json_unchecked()?);
                 }
                 Json::Object(object)
             }
-            Value::Optional(Some(value)) => value.expand()?,
+            Value::Optional(Some(value)) => value.to_json_unchecked()?,
             Value::Optional(None) => Json::Null,
             Value::Type(_) | Value::Opaque(_) => {
                 let name = self.type_name();
@@ -108,7 +108,7 @@ impl<'a> Value<'a> {
     }
 }
 
-fn from_number<'a>(number: &Number, decl: &Decl) -> Value<'a> {
+fn value_from_json_number<'a>(number: &Number, decl: &Decl) -> Value<'a> {
     match (number.as_i64(), &decl.kind) {
         (Some(integer), DeclKind::Double) => Value::Double(integer as f64),
         (Some(integer), _) => Value::Int(integer),
@@ -120,7 +120,7 @@ fn from_number<'a>(number: &Number, decl: &Decl) -> Value<'a> {
     }
 }
 
-fn from_text<'a>(text: &'a str, decl: &Decl) -> Value<'a> {
+fn value_from_json_string<'a>(text: &'a str, decl: &Decl) -> Value<'a> {
     let converted = match decl.kind {
         DeclKind::Bytes => {
             skiff_json::base64(text).map(|bytes| Value::Bytes(Shared::Owned(bytes.into())))
@@ -129,6 +129,8 @@ fn from_text<'a>(text: &'a str, decl: &Decl) -> Value<'a> {
         DeclKind::Timestamp => time::parse_timestamp(text).map(Value::Timestamp),
         _ => return Value::text(text),
     };
-    owe(if matches!(decl.kind, DeclKind::Duration) { text.len() * 16 } else { text.len() / 2 });
+    let decoding_work =
+        if matches!(decl.kind, DeclKind::Duration) { text.len() * 16 } else { text.len() / 2 };
+    record_uncounted_work(decoding_work);
     converted.unwrap_or(Value::text(text))
 }

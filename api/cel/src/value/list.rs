@@ -4,7 +4,7 @@ use std::rc::Rc;
 
 use serde_json::Value as Json;
 
-use super::built::{Built, Extent};
+use super::built::{Built, DepthAndBytes};
 use super::{Constant, Value};
 use crate::types::{ANY, Decl, DeclKind, ListOrder};
 
@@ -28,7 +28,7 @@ impl<'a> List<'a> {
     }
 
     pub(crate) fn with_order(items: Vec<Value<'a>>, order: &'a ListOrder) -> List<'a> {
-        List::Built(Built::new(Extent::around(items.iter()), items), order)
+        List::Built(Built::new(DepthAndBytes::of_container(items.iter()), items), order)
     }
 
     pub(crate) fn len(&self) -> usize {
@@ -42,7 +42,7 @@ impl<'a> List<'a> {
     pub(crate) fn get(&self, index: usize) -> Option<Value<'a>> {
         match self {
             List::Json(items, decl) => Some(Value::json(items.get(index)?, item_decl(decl))),
-            List::Constant(items) => Some(items.get(index)?.value()),
+            List::Constant(items) => Some(items.get(index)?.as_value()),
             List::Built(items, _) => items.get(index).cloned(),
         }
     }

@@ -7,7 +7,7 @@ use std::rc::Rc;
 
 use serde_json::Value as Json;
 
-use super::built::{Built, Extent};
+use super::built::{Built, DepthAndBytes};
 use super::{Shared, Value};
 use crate::run::Fault;
 use crate::types::{Decl, DeclKind};
@@ -64,7 +64,7 @@ impl<'a> Key<'a> {
         })
     }
 
-    pub(crate) fn value(&self) -> Value<'a> {
+    pub(crate) fn to_value(&self) -> Value<'a> {
         match self {
             Key::Bool(value) => Value::Bool(*value),
             Key::Int(value) => Value::Int(*value),
@@ -73,7 +73,7 @@ impl<'a> Key<'a> {
         }
     }
 
-    fn rank(&self) -> (u8, i128, &str) {
+    fn comparison_key(&self) -> (u8, i128, &str) {
         match self {
             Key::Bool(value) => (0, i128::from(*value), ""),
             Key::Int(value) => (1, i128::from(*value), ""),
@@ -85,7 +85,7 @@ impl<'a> Key<'a> {
 
 impl PartialEq for Key<'_> {
     fn eq(&self, other: &Self) -> bool {
-        self.rank() == other.rank()
+        self.comparison_key() == other.comparison_key()
     }
 }
 
@@ -99,17 +99,20 @@ impl PartialOrd for Key<'_> {
 
 impl Ord for Key<'_> {
     fn cmp(&self, other: &Self) -> Ordering {
-        self.rank().cmp(&other.rank())
+        self.comparison_key().cmp(&other.comparison_key())
     }
 }
 
 impl<'a> Map<'a> {
     pub(crate) fn new(entries: BTreeMap<Key<'a>, Value<'a>>) -> Map<'a> {
-        Map::Built(Built::new(Extent::around(entries.values()), entries))
+        Map::Built(Built::new(DepthAndBytes::of_container(entries.values()), entries))
     }
 
-    pub(crate) fn message(name: &'a str, fields: BTreeMap<&'a str, Value<'a>>) -> Map<'a> {
-        Map::Message(Built::new(Extent::around(fields.values()), Message { name, fields }))
+    pub(crate) fn new_message(name: &'a str, fields: BTreeMap<&'a str, Value<'a>>) -> Map<'a> {
+        Map::Message(Built::new(
+            DepthAndBytes::of_container(fields.values()),
+            Message { name, fields },
+        ))
     }
 
     pub(crate) fn type_name(&self) -> &str {
@@ -136,7 +139,7 @@ impl<'a> Map<'a> {
     pub(crate) fn get(&self, key: &Value<'a>) -> Option<Value<'a>> {
         match (self, key) {
             (Map::Json(map, decl), Value::Text(key)) => {
-                Some(Value::json(map.get(&**key)?, decl.of_json_key(key)))
+                Some(Value::json(map.get(&**key)?, decl.decl_for_json_key(key)))
             }
             (Map::Built(map), _) => map.get(&Key::new(key)?).cloned(),
             _ => None,
@@ -144,7 +147,7 @@ impl<'a> Map<'a> {
     }
 
     /// The value of a field, by the name that expressions use.
-    pub(crate) fn field(&self, name: &'a str) -> Result<Option<Value<'a>>, Fault> {
+    pub(crate) fn get_field(&self, name: &'a str) -> Result<Option<Value<'a>>, Fault> {
         Ok(match self {
             Map::Json(map, decl @ Decl { kind: DeclKind::Object(_), .. }) => {
                 // A declared field that is null is as good as absent.
@@ -160,9 +163,9 @@ impl<'a> Map<'a> {
     }
 
     /// The value at a key of the JSON, whatever expressions call it.
-    pub(crate) fn by_json_name(&self, name: &str) -> Option<Value<'a>> {
+    pub(crate) fn get_by_json_name(&self, name: &str) -> Option<Value<'a>> {
         match self {
-            Map::Json(map, decl) => Some(Value::json(map.get(name)?, decl.of_json_key(name))),
+            Map::Json(map, decl) => Some(Value::json(map.get(name)?, decl.decl_for_json_key(name))),
             Map::Built(map) => map.get(&Key::Text(Shared::Owned(name.into()))).cloned(),
             Map::Message(message) => message.fields.get(name).cloned(),
             Map::Record(_) => None,
@@ -176,12 +179,12 @@ impl<'a> Map<'a> {
                 let map = *map;
                 let decl = *decl;
                 Box::new(map.iter().map(move |(key, value)| {
-                    (Value::text(key), Value::json(value, decl.of_json_key(key)))
+                    (Value::text(key), Value::json(value, decl.decl_for_json_key(key)))
                 }))
             }
             Map::Built(map) => {
                 let entries: Vec<_> =
-                    map.iter().map(|(key, value)| (key.value(), value.clone())).collect();
+                    map.iter().map(|(key, value)| (key.to_value(), value.clone())).collect();
                 Box::new(entries.into_iter())
             }
             Map::Message(message) => {

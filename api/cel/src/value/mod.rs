@@ -19,7 +19,9 @@ use std::sync::Arc;
 
 use jiff::Timestamp;
 
-pub(crate) use compare::{ItemIndex, equal, order, position, sort_order};
+pub(crate) use compare::{
+    ListItemIndex, compare_values, position_of_equal_item, sort_order, values_equal,
+};
 pub(crate) use list::List;
 pub use map::Record;
 pub(crate) use map::{Key, Map};
@@ -278,7 +280,7 @@ pub enum Constant {
 }
 
 impl Constant {
-    pub(crate) fn value(&self) -> Value<'_> {
+    pub(crate) fn as_value(&self) -> Value<'_> {
         match self {
             Constant::Null => Value::Null,
             Constant::Bool(value) => Value::Bool(*value),
@@ -296,7 +298,7 @@ impl Constant {
     }
 
     /// The constant with this value, unless it is too complex for one.
-    pub(crate) fn of(value: &Value<'_>) -> Option<Constant> {
+    pub(crate) fn from_value(value: &Value<'_>) -> Option<Constant> {
         Some(match value {
             Value::Null => Constant::Null,
             Value::Bool(value) => Constant::Bool(*value),

@@ -34,7 +34,7 @@ pub(crate) fn parse_timestamp(text: &str) -> Option<Timestamp> {
 }
 
 /// A time zone: an offset such as `+01:00` or `02:30`, or a name such as `Europe/Paris`.
-pub(crate) fn time_zone(name: &str) -> Option<TimeZone> {
+pub(crate) fn parse_time_zone(name: &str) -> Option<TimeZone> {
     let Some((hours, minutes)) = name.split_once(':') else { return TimeZone::get(name).ok() };
     let negative = hours.starts_with('-');
     let hours: i32 = hours.trim_start_matches(['-', '+']).parse().ok()?;

@@ -10,11 +10,14 @@
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-/// Minimum time between two changes of the master: first and maximum value.
-const PAUSE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(20));
+/// The minimum time between two failovers. This pause doubles while failovers keep happening.
+const INITIAL_PAUSE: Duration = Duration::from_secs(1);
+
+/// The longest pause that is enforced between two failovers.
+const MAX_PAUSE: Duration = Duration::from_secs(20);
 
 /// Time without a change after which the pause is reset.
-const SETTLED: Duration = Duration::from_secs(60);
+const PAUSE_RESET_AFTER: Duration = Duration::from_secs(60);
 
 /// Known masters, in the order in which they are tried.
 #[derive(Debug, Default)]
@@ -24,22 +27,22 @@ pub(super) struct ServerList {
     order: Vec<SocketAddr>,
     /// Time of the last change because of a failure, and the pause after
     /// it.
-    moved: Option<(Instant, Duration)>,
+    last_failover: Option<(Instant, Duration)>,
 }
 
 impl ServerList {
     /// Starts with the addresses from the command line.
     pub(super) fn new(given: Vec<SocketAddr>) -> Self {
-        Self { order: given.clone(), given, moved: None }
+        Self { order: given.clone(), given, last_failover: None }
     }
 
     /// Masters in the order in which they are tried.
-    pub(super) fn order(&self) -> &[SocketAddr] {
+    pub(super) fn in_preferred_order(&self) -> &[SocketAddr] {
         &self.order
     }
 
     /// Updates the masters published by the cluster.
-    pub(super) fn follow(&mut self, published: &[SocketAddr]) {
+    pub(super) fn update_published_masters(&mut self, published: &[SocketAddr]) {
         let mut order: Vec<_> =
             self.order.iter().copied().filter(|known| published.contains(known)).collect();
         for master in published.iter().chain(&self.given) {
@@ -51,30 +54,34 @@ impl ServerList {
     }
 
     /// Moves a master that has answered to the front.
-    pub(super) fn prefer(&mut self, master: SocketAddr) {
-        if let Some(place) = self.order.iter().position(|other| *other == master) {
-            self.order[..=place].rotate_right(1);
+    pub(super) fn move_to_front(&mut self, master: SocketAddr) {
+        if let Some(position) = self.order.iter().position(|other| *other == master) {
+            self.order[..=position].rotate_right(1);
         }
     }
 
     /// Moves a failing master to the end. Returns whether its
     /// connections should be closed.
-    pub(super) fn failed(&mut self, master: SocketAddr, now: Instant) -> bool {
-        let pause = match self.moved {
-            Some((at, pause)) if now.duration_since(at) < pause => return false,
-            Some((at, pause)) if now.duration_since(at) < SETTLED => {
-                pause.saturating_mul(2).min(PAUSE.1)
+    pub(super) fn try_move_to_end(&mut self, master: SocketAddr, now: Instant) -> bool {
+        let pause = match self.last_failover {
+            Some((failover_time, pause)) if now.duration_since(failover_time) < pause => {
+                return false;
             }
-            _ => PAUSE.0,
+            Some((failover_time, pause))
+                if now.duration_since(failover_time) < PAUSE_RESET_AFTER =>
+            {
+                pause.saturating_mul(2).min(MAX_PAUSE)
+            }
+            _ => INITIAL_PAUSE,
         };
-        let Some(place) = self.order.iter().position(|other| *other == master) else {
+        let Some(position) = self.order.iter().position(|other| *other == master) else {
             return false;
         };
         if self.order.len() == 1 {
             return false;
         }
-        self.order[place..].rotate_left(1);
-        self.moved = Some((now, pause));
+        self.order[position..].rotate_left(1);
+        self.last_failover = Some((now, pause));
         true
     }
 }
@@ -83,7 +90,7 @@ impl ServerList {
 mod tests {
     use super::*;
 
-    fn masters(ports: &[u16]) -> Vec<SocketAddr> {
+    fn addresses_with_ports(ports: &[u16]) -> Vec<SocketAddr> {
         ports.iter().map(|port| ([10, 0, 0, 1], *port).into()).collect()
     }
 
@@ -97,36 +104,46 @@ mod tests {
             ("one that has left comes last if it was named", &[1, 2], &[2, 3], &[2, 3, 1]),
         ];
         for (name, given, published, expected) in cases {
-            let mut servers = ServerList::new(masters(given));
-            servers.follow(&masters(published));
-            assert_eq!(servers.order(), masters(expected), "{name}");
+            let mut servers = ServerList::new(addresses_with_ports(given));
+            servers.update_published_masters(&addresses_with_ports(published));
+            assert_eq!(servers.in_preferred_order(), addresses_with_ports(expected), "{name}");
         }
-        let mut servers = ServerList::new(masters(&[1]));
-        servers.follow(&masters(&[1, 2, 3]));
-        servers.follow(&masters(&[1, 3]));
-        assert_eq!(servers.order(), masters(&[1, 3]), "one that was only published is forgotten");
+        let mut servers = ServerList::new(addresses_with_ports(&[1]));
+        servers.update_published_masters(&addresses_with_ports(&[1, 2, 3]));
+        servers.update_published_masters(&addresses_with_ports(&[1, 3]));
+        assert_eq!(
+            servers.in_preferred_order(),
+            addresses_with_ports(&[1, 3]),
+            "one that was only published is forgotten"
+        );
     }
 
     #[test]
     fn masters_without_quorum_are_tried_last() {
-        let [one, two, three] = [1, 2, 3].map(|port| masters(&[port])[0]);
+        let [master_1, master_2, master_3] = [1, 2, 3].map(|port| addresses_with_ports(&[port])[0]);
         let now = Instant::now();
-        let mut servers = ServerList::new(vec![one, two, three]);
-        assert!(servers.failed(one, now));
-        assert_eq!(servers.order(), [two, three, one]);
-        assert!(!servers.failed(masters(&[4])[0], now + SETTLED), "an unknown master");
-        let mut alone = ServerList::new(vec![one]);
-        assert!(!alone.failed(one, now), "there is no other");
+        let mut servers = ServerList::new(vec![master_1, master_2, master_3]);
+        assert!(servers.try_move_to_end(master_1, now));
+        assert_eq!(servers.in_preferred_order(), [master_2, master_3, master_1]);
+        assert!(
+            !servers.try_move_to_end(addresses_with_ports(&[4])[0], now + PAUSE_RESET_AFTER),
+            "an unknown master"
+        );
+        let mut alone = ServerList::new(vec![master_1]);
+        assert!(!alone.try_move_to_end(master_1, now), "there is no other");
     }
 
     #[test]
     fn the_pause_grows_while_no_master_has_a_quorum() {
-        let mut servers = ServerList::new(masters(&[1, 2, 3]));
+        let mut servers = ServerList::new(addresses_with_ports(&[1, 2, 3]));
         let start = Instant::now();
         let moves = |servers: &mut ServerList, seconds: std::ops::Range<u64>| {
             // Every second the first master reports that it has no quorum.
             let moved = |second: &u64| {
-                servers.failed(servers.order()[0], start + Duration::from_secs(*second))
+                servers.try_move_to_end(
+                    servers.in_preferred_order()[0],
+                    start + Duration::from_secs(*second),
+                )
             };
             seconds.filter(moved).collect::<Vec<_>>()
         };

@@ -5,16 +5,16 @@ use std::cell::LazyCell;
 use serde_json::{Value, json};
 use skiff_cel::{Budget, Fault, OBJECT_LIMIT, Program, Value as CelValue};
 
-use super::{Rule, Rules};
+use super::{CompiledRule, Rules};
 use crate::custom::keyed::OldItems;
 use crate::custom::prune::MAX_REPORTED;
 use crate::field::{FieldError, FieldReason};
 
 /// Longest message that an expression can make, in bytes.
-const MAX_MESSAGE: usize = 5 * 1024;
+const MAX_MESSAGE_BYTES: usize = 5 * 1024;
 
 /// Work of a look at a rule, an item or a field, in nanoseconds.
-const STEP: usize = 50;
+const WORK_PER_STEP: usize = 50;
 
 /// Broken rules: the first hundred of each sort.
 #[derive(Debug, Default)]
@@ -28,30 +28,30 @@ pub struct Outcome {
 impl Rules {
     /// Checks an object. `old` is the stored one before an update.
     pub fn check(&self, new: &Value, old: Option<&Value>) -> Outcome {
-        self.check_at("", new, old, &mut Budget::new(OBJECT_LIMIT))
+        self.check_with_budget("", new, old, &mut Budget::new(OBJECT_LIMIT))
     }
 
     /// Checks the value at `path`, with a budget that it may share.
-    pub(super) fn check_at(
+    pub(super) fn check_with_budget(
         &self,
         path: &str,
         new: &Value,
         old: Option<&Value>,
         budget: &mut Budget,
     ) -> Outcome {
-        let mut check =
-            Check { outcome: Outcome::default(), budget: *budget, path: path.to_owned() };
-        let outside = Place { old: None, is_unchanged: &|| false };
+        let mut evaluator =
+            RuleEvaluator { outcome: Outcome::default(), budget: *budget, path: path.to_owned() };
+        let above_root = PreviousState { old: None, is_unchanged: &|| false };
         // An error means that the check ended early, with a reason to refuse.
-        let _ = check.enter(self, new, old, outside);
-        *budget = check.budget;
-        check.outcome
+        let _ = evaluator.check_child_value(self, new, old, above_root);
+        *budget = evaluator.budget;
+        evaluator.outcome
     }
 }
 
 /// The old value at the place that is checked.
 #[derive(Clone, Copy)]
-struct Place<'v> {
+struct PreviousState<'v> {
     /// The value at the same place of the old object.
     old: Option<&'v Value>,
     /// Whether the value is what it was. A value without a place of its own in the old object
@@ -60,68 +60,82 @@ struct Place<'v> {
 }
 
 /// The budget is used up, or there are enough errors; no more rules run.
-struct Stop;
+struct StopEvaluation;
 
-struct Check {
+struct RuleEvaluator {
     outcome: Outcome,
     budget: Budget,
     path: String,
 }
 
-impl Check {
-    /// Checks a value that lies inside of `outer`.
-    fn enter(
+impl RuleEvaluator {
+    /// Checks a value that lies inside of `parent`.
+    fn check_child_value(
         &mut self,
         rules: &Rules,
         new: &Value,
         old: Option<&Value>,
-        outer: Place<'_>,
-    ) -> Result<(), Stop> {
+        parent: PreviousState<'_>,
+    ) -> Result<(), StopEvaluation> {
         // Compared at most once, however many rules fail here and below.
-        let same = LazyCell::new(|| old.map_or_else(outer.is_unchanged, |old| old == new));
-        self.value(rules, new, Place { old, is_unchanged: &|| *same })
+        let is_unchanged = LazyCell::new(|| old.map_or_else(parent.is_unchanged, |old| old == new));
+        self.check_value(rules, new, PreviousState { old, is_unchanged: &|| *is_unchanged })
     }
 
-    fn value(&mut self, rules: &Rules, new: &Value, place: Place<'_>) -> Result<(), Stop> {
+    fn check_value(
+        &mut self,
+        rules: &Rules,
+        new: &Value,
+        previous: PreviousState<'_>,
+    ) -> Result<(), StopEvaluation> {
         // Rules see values only; a rule of the surrounding object can see a null.
         if new.is_null() {
             return Ok(());
         }
         // Each branch of `allOf` visits the value again, whether or not a rule runs.
-        let steps = rules.here.len() + breadth(new) + place.old.map_or(0, breadth);
-        if let Err(err) = self.budget.work(STEP * (1 + steps)) {
-            self.refuse(rules, err.to_string());
-            return Err(Stop);
+        let steps = rules.local_rules.len()
+            + iteration_steps(new)
+            + previous.old.map_or(0, iteration_steps);
+        if let Err(err) = self.budget.work(WORK_PER_STEP * (1 + steps)) {
+            self.add_error(rules, err.to_string());
+            return Err(StopEvaluation);
         }
-        for rule in &rules.here {
-            self.rule(rules, rule, new, place)?;
+        for rule in &rules.local_rules {
+            self.evaluate_rule(rules, rule, new, previous)?;
             if self.outcome.errors.len() >= MAX_REPORTED {
-                return Err(Stop);
+                return Err(StopEvaluation);
             }
         }
         for (_, branch) in &rules.all_of {
-            self.value(branch, new, place)?;
+            self.check_value(branch, new, previous)?;
         }
         match new {
             Value::Object(map) => {
-                let before = place.old.and_then(Value::as_object);
+                let old_fields = previous.old.and_then(Value::as_object);
                 for (name, value) in map {
-                    let known = rules.properties.get(name.as_str());
-                    let (rules, field) = match (known, &rules.additional) {
+                    let property_rules = rules.properties.get(name.as_str());
+                    let (rules, field) = match (property_rules, &rules.additional) {
                         (Some(rules), _) => (rules, format!(".{name}")),
                         (None, Some(rules)) => (&**rules, format!("[{name}]")),
                         _ => continue,
                     };
-                    let old = before.and_then(|before| before.get(name));
-                    self.below(&field, |check| check.enter(rules, value, old, place))?;
+                    let old = old_fields.and_then(|fields| fields.get(name));
+                    self.with_field_path(&field, |evaluator| {
+                        evaluator.check_child_value(rules, value, old, previous)
+                    })?;
                 }
             }
             Value::Array(items) => {
                 let Some(item_rules) = &rules.items else { return Ok(()) };
-                let before = OldItems::new(place.old, rules.keys());
+                let old_items = OldItems::new(previous.old, rules.list_map_keys());
                 for (index, value) in items.iter().enumerate() {
-                    self.below(&format!("[{index}]"), |check| {
-                        check.enter(item_rules, value, before.find(value), place)
+                    self.with_field_path(&format!("[{index}]"), |evaluator| {
+                        evaluator.check_child_value(
+                            item_rules,
+                            value,
+                            old_items.find(value),
+                            previous,
+                        )
                     })?;
                 }
             }
@@ -130,83 +144,83 @@ impl Check {
         Ok(())
     }
 
-    fn below(
+    fn with_field_path(
         &mut self,
         field: &str,
-        visit: impl FnOnce(&mut Self) -> Result<(), Stop>,
-    ) -> Result<(), Stop> {
-        let length = self.path.len();
-        self.path.push_str(if length == 0 { field.trim_start_matches('.') } else { field });
+        visit: impl FnOnce(&mut Self) -> Result<(), StopEvaluation>,
+    ) -> Result<(), StopEvaluation> {
+        let path_length = self.path.len();
+        self.path.push_str(if path_length == 0 { field.trim_start_matches('.') } else { field });
         let result = visit(self);
-        self.path.truncate(length);
+        self.path.truncate(path_length);
         result
     }
 
-    fn refuse(&mut self, rules: &Rules, detail: String) {
+    fn add_error(&mut self, rules: &Rules, detail: String) {
         let field = self.path.clone();
         let value = json!(rules.type_name);
         let error = FieldError { field, reason: FieldReason::Invalid, value, detail };
         self.outcome.errors.push(error);
     }
 
-    fn rule(
+    fn evaluate_rule(
         &mut self,
         rules: &Rules,
-        rule: &Rule,
+        rule: &CompiledRule,
         new: &Value,
-        place: Place<'_>,
-    ) -> Result<(), Stop> {
+        previous: PreviousState<'_>,
+    ) -> Result<(), StopEvaluation> {
         let program = match &rule.program {
             Ok(program) => program,
             Err(err) => {
-                self.refuse(rules, format!("rule compile error: {err}"));
+                self.add_error(rules, format!("rule compile error: {err}"));
                 return Ok(());
             }
         };
         let optional = rule.optional_old_self;
         // Without an old value there is no transition to check.
-        let old = place.old.filter(|old| !old.is_null());
+        let old = previous.old.filter(|old| !old.is_null());
         if rule.reads_old_self() && old.is_none() && !optional {
             return Ok(());
         }
-        let inputs = inputs(rules, new, old, optional);
-        let name = rule.name();
+        let inputs = self_and_old_self(rules, new, old, optional);
+        let name = rule.name_in_errors();
         match program.evaluate(&inputs, &mut self.budget) {
             Ok(CelValue::Bool(true)) => return Ok(()),
             Ok(_) => {}
             Err(err @ Fault::OutOfBudget) => {
-                self.refuse(rules, err.to_string());
-                return Err(Stop);
+                self.add_error(rules, err.to_string());
+                return Err(StopEvaluation);
             }
             Err(err @ Fault::CostLimit) => {
                 let why = "no further validation rules will be run due to call cost exceeds limit";
-                self.refuse(rules, format!("'{err}': {why} for rule: {name}"));
-                return Err(Stop);
+                self.add_error(rules, format!("'{err}': {why} for rule: {name}"));
+                return Err(StopEvaluation);
             }
             Err(err @ Fault::NoSuchOverload) => {
                 let why = "call arguments did not match a supported operator, function or macro \
                            signature";
-                self.refuse(rules, format!("'{err}': {why} for rule: {name}"));
+                self.add_error(rules, format!("'{err}': {why} for rule: {name}"));
                 return Ok(());
             }
             Err(err) => {
-                self.refuse(rules, format!("{err} evaluating rule: {name}"));
+                self.add_error(rules, format!("{err} evaluating rule: {name}"));
                 return Ok(());
             }
         }
-        let is_ratcheted = !rule.reads_old_self() && (place.is_unchanged)();
+        let is_ratcheted = !rule.reads_old_self() && (previous.is_unchanged)();
         if is_ratcheted && self.outcome.warnings.len() >= MAX_REPORTED {
             return Ok(());
         }
         let detail = match &rule.message_program {
-            Some(Ok(message)) => self.message(message, &inputs),
+            Some(Ok(message)) => self.evaluate_message_expression(message, &inputs),
             _ => None,
         };
         let detail = detail.unwrap_or_else(|| match &*rule.message {
             "" => format!("failed rule: {name}"),
             message => message.to_owned(),
         });
-        let error = self.broken(rules, rule, detail);
+        let error = self.violation_error(rules, rule, detail);
         if is_ratcheted {
             self.outcome.warnings.push(error);
         } else {
@@ -216,23 +230,27 @@ impl Check {
     }
 
     /// The result of a `messageExpression`; `None` if it is no usable message.
-    fn message<'a>(&mut self, program: &'a Program, inputs: &[CelValue<'a>]) -> Option<String> {
+    fn evaluate_message_expression<'a>(
+        &mut self,
+        program: &'a Program,
+        inputs: &[CelValue<'a>],
+    ) -> Option<String> {
         let value = program.evaluate(inputs, &mut self.budget).ok()?;
         let text = value.as_str()?.trim();
-        let usable = !text.is_empty() && text.len() <= MAX_MESSAGE && !text.contains('\n');
+        let usable = !text.is_empty() && text.len() <= MAX_MESSAGE_BYTES && !text.contains('\n');
         usable.then(|| text.to_owned())
     }
 
-    fn broken(&self, rules: &Rules, rule: &Rule, detail: String) -> FieldError {
-        let below = rule.field_path.as_deref().unwrap_or_default();
-        let field = format!("{}{below}", self.path);
+    fn violation_error(&self, rules: &Rules, rule: &CompiledRule, detail: String) -> FieldError {
+        let relative_path = rule.field_path.as_deref().unwrap_or_default();
+        let field = format!("{}{relative_path}", self.path);
         let field = field.trim_start_matches('.').to_owned();
-        let shown = json!(rules.type_name);
+        let type_name = json!(rules.type_name);
         let (reason, value) = match &*rule.reason {
             "FieldValueForbidden" => (FieldReason::Forbidden, Value::Null),
             "FieldValueRequired" => (FieldReason::Required, Value::Null),
-            "FieldValueDuplicate" => (FieldReason::Duplicate, shown),
-            _ => (FieldReason::Invalid, shown),
+            "FieldValueDuplicate" => (FieldReason::Duplicate, type_name),
+            _ => (FieldReason::Invalid, type_name),
         };
         // Upstream's error for a duplicate has no message.
         let detail = if reason == FieldReason::Duplicate { String::new() } else { detail };
@@ -240,14 +258,14 @@ impl Check {
     }
 }
 
-fn inputs<'a>(
+fn self_and_old_self<'a>(
     rules: &'a Rules,
     new: &'a Value,
     old: Option<&'a Value>,
-    optional: bool,
+    optional_old_self: bool,
 ) -> [CelValue<'a>; 2] {
     let old = old.map(|old| CelValue::json(old, &rules.decl));
-    let old = match (old, optional) {
+    let old = match (old, optional_old_self) {
         (Some(old), true) => CelValue::some(old),
         (None, true) => CelValue::Optional(None),
         (old, false) => old.unwrap_or(CelValue::Null),
@@ -256,7 +274,7 @@ fn inputs<'a>(
 }
 
 /// Steps of a pass over the items or fields of a value.
-fn breadth(value: &Value) -> usize {
+fn iteration_steps(value: &Value) -> usize {
     match value {
         Value::Array(items) => items.len(),
         Value::Object(map) => map.keys().map(|name| 1 + name.len() / 256).sum(),

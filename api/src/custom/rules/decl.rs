@@ -8,82 +8,88 @@ use std::sync::Arc;
 
 use skiff_cel::{Decl, DeclKind, FieldDecl, ListDecl, ListOrder, ObjectDecl, escape};
 
-use super::schema::Schema;
+use super::schema::RawSchema;
 
 /// Largest request without the two brackets or quotes around it.
-pub(super) const REQUEST: u64 = 3 * 1024 * 1024 - 2;
+pub(super) const MAX_VALUE_BYTES: u64 = 3 * 1024 * 1024 - 2;
 
 /// Length of a date or a duration in JSON, at most.
-const TIME: u64 = 32;
-const DATE: u64 = 12;
+const MAX_TIME_BYTES: u64 = 32;
+const DATE_BYTES: u64 = 12;
 
 /// The type of a value for expressions. `None` if they cannot see it, because its
 /// schema does not say what it is.
-pub(super) fn declare(schema: Schema<'_>, is_root: bool) -> Option<Arc<Decl>> {
-    let (kind, max_size, min_bytes) = match schema.text("type") {
-        _ if schema.flag("x-kubernetes-int-or-string") => (DeclKind::Any, REQUEST, 1),
+pub(super) fn declare_type(schema: RawSchema<'_>, is_root: bool) -> Option<Arc<Decl>> {
+    let (kind, max_size, min_bytes) = match schema.string_keyword("type") {
+        _ if schema.bool_keyword("x-kubernetes-int-or-string") => {
+            (DeclKind::Any, MAX_VALUE_BYTES, 1)
+        }
         "boolean" => (DeclKind::Bool, 0, 4),
         "integer" => (DeclKind::Int, 0, 1),
         "number" => (DeclKind::Double, 0, 1),
-        "string" => text(schema),
+        "string" => declare_string(schema),
         "array" => {
-            let items = schema.inner("items")?;
-            let items = declare(items, items.is_embedded())?;
-            let most = schema.number("maxItems").unwrap_or(REQUEST / (items.min_bytes + 1));
-            (DeclKind::List(ListDecl { items, order: order(schema) }), most, 2)
+            let items = schema.child_schema("items")?;
+            let items = declare_type(items, items.is_embedded())?;
+            let max_items = schema
+                .number_keyword("maxItems")
+                .unwrap_or(MAX_VALUE_BYTES / (items.min_bytes + 1));
+            (DeclKind::List(ListDecl { items, order: list_order(schema) }), max_items, 2)
         }
-        "object" => match schema.inner("additionalProperties") {
+        "object" => match schema.child_schema("additionalProperties") {
             Some(values) => {
-                let values = declare(values, values.is_embedded())?;
-                let most = schema.number("maxProperties");
-                let most = most.unwrap_or(REQUEST / (values.min_bytes + 6));
-                (DeclKind::Map(values), most, 2)
+                let values = declare_type(values, values.is_embedded())?;
+                let max_properties = schema.number_keyword("maxProperties");
+                let max_properties =
+                    max_properties.unwrap_or(MAX_VALUE_BYTES / (values.min_bytes + 6));
+                (DeclKind::Map(values), max_properties, 2)
             }
-            None => object(schema, is_root),
+            None => declare_object(schema, is_root),
         },
-        _ if is_root => object(schema, is_root),
+        _ if is_root => declare_object(schema, is_root),
         _ => return None,
     };
     Some(Arc::new(Decl { kind, max_size, min_bytes }))
 }
 
 /// The fields that identify the items of a list.
-fn list_keys(schema: Schema<'_>) -> Vec<String> {
-    let keys = schema.list("x-kubernetes-list-map-keys").iter();
+fn list_keys(schema: RawSchema<'_>) -> Vec<String> {
+    let keys = schema.list_keyword("x-kubernetes-list-map-keys").iter();
     keys.filter_map(|key| key.as_str().map(str::to_owned)).collect()
 }
 
-fn order(schema: Schema<'_>) -> ListOrder {
-    match schema.text("x-kubernetes-list-type") {
+fn list_order(schema: RawSchema<'_>) -> ListOrder {
+    match schema.string_keyword("x-kubernetes-list-type") {
         "set" => ListOrder::Set,
         "map" => ListOrder::Map(list_keys(schema)),
         _ => ListOrder::Atomic,
     }
 }
 
-fn text(schema: Schema<'_>) -> (DeclKind, u64, u64) {
-    let most = schema.number("maxLength");
-    match schema.text("format") {
-        "byte" => (DeclKind::Bytes, most.unwrap_or(REQUEST), 2),
-        "duration" => (DeclKind::Duration, TIME, 3),
-        "date" => (DeclKind::Timestamp, DATE, DATE),
-        "date-time" => (DeclKind::Timestamp, TIME, 21),
+fn declare_string(schema: RawSchema<'_>) -> (DeclKind, u64, u64) {
+    let max_length = schema.number_keyword("maxLength");
+    match schema.string_keyword("format") {
+        "byte" => (DeclKind::Bytes, max_length.unwrap_or(MAX_VALUE_BYTES), 2),
+        "duration" => (DeclKind::Duration, MAX_TIME_BYTES, 3),
+        "date" => (DeclKind::Timestamp, DATE_BYTES, DATE_BYTES),
+        "date-time" => (DeclKind::Timestamp, MAX_TIME_BYTES, 21),
         _ => {
-            let values = schema.list("enum").iter();
+            let values = schema.list_keyword("enum").iter();
             let longest = values.filter_map(|value| Some(value.as_str()?.len() as u64)).max();
             // A character has up to four bytes.
-            let most = most.map(|most| most.saturating_mul(4)).or(longest);
-            (DeclKind::Text, most.unwrap_or(REQUEST), 2)
+            let max_bytes = max_length.map(|characters| characters.saturating_mul(4)).or(longest);
+            (DeclKind::Text, max_bytes.unwrap_or(MAX_VALUE_BYTES), 2)
         }
     }
 }
 
-fn object(schema: Schema<'_>, is_root: bool) -> (DeclKind, u64, u64) {
+fn declare_object(schema: RawSchema<'_>, is_root: bool) -> (DeclKind, u64, u64) {
     let mut object = ObjectDecl::default();
     let mut min_bytes = 2;
-    let required: HashSet<_> = schema.list("required").iter().map(|name| name.as_str()).collect();
+    let required: HashSet<_> =
+        schema.list_keyword("required").iter().map(|name| name.as_str()).collect();
     for (name, property) in schema.properties() {
-        let Some(decl) = declare(property, property.is_embedded()) else { continue };
+        let Some(decl) = declare_type(property, property.is_embedded()) else { continue };
         let has_default = property.0.get("default").is_some_and(|default| !default.is_null());
         if !has_default && required.contains(&Some(name.as_str())) {
             min_bytes += name.len() as u64 + decl.min_bytes + 4;
@@ -94,10 +100,11 @@ fn object(schema: Schema<'_>, is_root: bool) -> (DeclKind, u64, u64) {
     }
     if is_root {
         // Every object has these, whatever its schema says.
-        let text = || Arc::new(Decl { kind: DeclKind::Text, max_size: REQUEST, min_bytes: 2 });
+        let string_type =
+            || Arc::new(Decl { kind: DeclKind::Text, max_size: MAX_VALUE_BYTES, min_bytes: 2 });
         let field =
             |name: &str, decl| (name.to_owned(), FieldDecl { json_name: name.to_owned(), decl });
-        let names = ["name", "generateName"].map(|name| field(name, text()));
+        let names = ["name", "generateName"].map(|name| field(name, string_type()));
         let mut metadata = ObjectDecl { name: String::new(), fields: names.into() };
         if let Some(DeclKind::Object(declared)) =
             object.fields.get("metadata").map(|field| &field.decl.kind)
@@ -107,8 +114,8 @@ fn object(schema: Schema<'_>, is_root: bool) -> (DeclKind, u64, u64) {
         let metadata =
             Arc::new(Decl { kind: DeclKind::Object(metadata), max_size: 0, min_bytes: 2 });
         object.fields.extend([
-            field("apiVersion", text()),
-            field("kind", text()),
+            field("apiVersion", string_type()),
+            field("kind", string_type()),
             field("metadata", metadata),
         ]);
     }

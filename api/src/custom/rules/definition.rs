@@ -5,73 +5,95 @@
 use serde_json::{Value, json};
 use skiff_cel::{Budget, OBJECT_LIMIT};
 
-use super::schema::Schema;
+use super::schema::RawSchema;
 use super::{Rules, decl};
 use crate::custom::prune::MAX_REPORTED;
 use crate::field::{FieldError, FieldReason};
 
 /// Most that one rule may cost for a whole object.
-const RULE_LIMIT: u64 = 10_000_000;
+const MAX_RULE_COST: u64 = 10_000_000;
 
 /// Most that all rules of a schema may cost.
-const SCHEMA_LIMIT: u64 = 100_000_000;
+const MAX_SCHEMA_COST: u64 = 100_000_000;
 
 /// Rules that are named if all together are too expensive.
-const NAMED: usize = 10;
+const MAX_REPORTED_RULES: usize = 10;
 
 /// Checks the rules of a version's schema, which is structural. `path` is that of the
 /// schema: `spec.versions[0].schema.openAPIV3Schema`.
 pub fn check_schema(schema: &Value, path: &str) -> Vec<FieldError> {
     let Some(rules) = Rules::new(schema) else { return Vec::new() };
-    let mut check =
-        Check { errors: Vec::new(), path: path.to_owned(), costs: Vec::new(), total: 0 };
-    let schema = Schema(schema);
-    check.node(schema, schema, &rules, &Place { cardinality: Some(1), uncorrelated: None });
-    check.total(path);
-    if check.errors.is_empty() {
-        check.defaults(schema, &rules, &mut Budget::new(OBJECT_LIMIT));
+    let mut validator = SchemaRulesValidator {
+        errors: Vec::new(),
+        path: path.to_owned(),
+        highest_costs: Vec::new(),
+        total_cost: 0,
+    };
+    let schema = RawSchema(schema);
+    validator.validate_rules(
+        schema,
+        schema,
+        &rules,
+        &SchemaPosition { cardinality: Some(1), uncorrelatable_list: None },
+    );
+    validator.validate_total_cost(path);
+    if validator.errors.is_empty() {
+        validator.validate_defaults(schema, &rules, &mut Budget::new(OBJECT_LIMIT));
     }
-    check.errors
+    validator.errors
 }
 
-struct Check {
+struct SchemaRulesValidator {
     errors: Vec<FieldError>,
     path: String,
     /// Cost of all rules.
-    total: u64,
+    total_cost: u64,
     /// The highest costs with their paths, in descending order.
-    costs: Vec<(u64, String)>,
+    highest_costs: Vec<(u64, String)>,
 }
 
 /// Position of a schema.
 #[derive(Clone)]
-struct Place {
+struct SchemaPosition {
     /// Maximum number of values that an object can have here; `None` if there is no limit.
     cardinality: Option<u64>,
     /// Path of the list or map below which values have no old value.
-    uncorrelated: Option<String>,
+    uncorrelatable_list: Option<String>,
 }
 
-impl Check {
-    fn error(&mut self, below: &str, reason: FieldReason, value: Value, detail: String) {
+impl SchemaRulesValidator {
+    fn add_error(
+        &mut self,
+        relative_path: &str,
+        reason: FieldReason,
+        value: Value,
+        detail: String,
+    ) {
         if self.errors.len() >= MAX_REPORTED {
             return;
         }
-        let field = format!("{}{below}", self.path);
+        let field = format!("{}{relative_path}", self.path);
         self.errors.push(FieldError { field, reason, value, detail });
     }
 
-    fn node(&mut self, schema: Schema<'_>, node: Schema<'_>, rules: &Rules, place: &Place) {
-        let written = schema.list("x-kubernetes-validations").iter();
-        for (index, (written, compiled)) in written.zip(&rules.here).enumerate() {
-            let at = format!(".x-kubernetes-validations[{index}]");
+    fn validate_rules(
+        &mut self,
+        schema: RawSchema<'_>,
+        typed_schema: RawSchema<'_>,
+        rules: &Rules,
+        position: &SchemaPosition,
+    ) {
+        let written = schema.list_keyword("x-kubernetes-validations").iter();
+        for (index, (written, compiled)) in written.zip(&rules.local_rules).enumerate() {
+            let rule_path = format!(".x-kubernetes-validations[{index}]");
             if compiled.field_path.is_none() {
                 let detail = "fieldPath must be a valid path".to_owned();
-                let field = format!("{at}.fieldPath");
-                self.error(&field, FieldReason::Invalid, written["fieldPath"].clone(), detail);
+                let field = format!("{rule_path}.fieldPath");
+                self.add_error(&field, FieldReason::Invalid, written["fieldPath"].clone(), detail);
             }
-            let most = place.cardinality.unwrap_or(decl::REQUEST / (rules.decl.min_bytes + 1));
-            for (name, what, program) in [
+            let max_evaluations =
+                position.cardinality.unwrap_or(decl::MAX_VALUE_BYTES / (rules.decl.min_bytes + 1));
+            for (name, cost_name, program) in [
                 ("rule", "estimated rule cost", Some(&compiled.program)),
                 (
                     "messageExpression",
@@ -79,125 +101,142 @@ impl Check {
                     compiled.message_program.as_ref(),
                 ),
             ] {
-                let field = format!("{at}.{name}");
+                let field = format!("{rule_path}.{name}");
                 match program {
                     Some(Ok(program)) => {
                         // A message is made once, for the first broken rule.
-                        let times = if name == "rule" { most } else { 1 };
+                        let times = if name == "rule" { max_evaluations } else { 1 };
                         let cost = program.cost().max.saturating_mul(times);
-                        if cost > RULE_LIMIT {
-                            let detail = too_expensive(what, cost, RULE_LIMIT);
-                            self.error(&field, FieldReason::Forbidden, Value::Null, detail);
+                        if cost > MAX_RULE_COST {
+                            let detail = cost_exceeded_message(cost_name, cost, MAX_RULE_COST);
+                            self.add_error(&field, FieldReason::Forbidden, Value::Null, detail);
                         }
-                        self.count(cost, &field);
+                        self.record_cost(cost, &field);
                     }
                     Some(Err(err)) => {
-                        self.error(&field, FieldReason::Invalid, written.clone(), err.clone());
+                        self.add_error(&field, FieldReason::Invalid, written.clone(), err.clone());
                     }
                     None => {}
                 }
             }
             if compiled.reads_old_self() {
-                if let Some(list) = &place.uncorrelated {
+                if let Some(list) = &position.uncorrelatable_list {
                     let detail = format!(
                         "oldSelf cannot be used on the uncorrelatable portion of the schema within {list}"
                     );
-                    let field = format!("{at}.rule");
-                    self.error(&field, FieldReason::Invalid, json!(compiled.source), detail);
+                    let field = format!("{rule_path}.rule");
+                    self.add_error(&field, FieldReason::Invalid, json!(compiled.source), detail);
                 }
             } else if let (Some(optional), Ok(_)) =
                 (written.get("optionalOldSelf"), &compiled.program)
             {
                 let detail = "may not be set if oldSelf is not used in rule".to_owned();
-                let field = format!("{at}.optionalOldSelf");
-                self.error(&field, FieldReason::Invalid, optional.clone(), detail);
+                let field = format!("{rule_path}.optionalOldSelf");
+                self.add_error(&field, FieldReason::Invalid, optional.clone(), detail);
             }
         }
-        self.children(schema, node, rules, place);
+        self.validate_child_rules(schema, typed_schema, rules, position);
     }
 
-    fn children(&mut self, schema: Schema<'_>, node: Schema<'_>, rules: &Rules, place: &Place) {
-        let inside = |is_correlated: bool, most: Option<u64>, path: &str| Place {
-            cardinality: place.cardinality.zip(most).map(|(a, b)| a.saturating_mul(b)),
-            uncorrelated: match &place.uncorrelated {
-                None if !is_correlated => Some(path.to_owned()),
-                known => known.clone(),
-            },
-        };
-        for (name, inner_rules) in &rules.properties {
-            let (Some(schema), Some(node)) = (schema.property(name), node.property(name)) else {
-                continue;
+    fn validate_child_rules(
+        &mut self,
+        schema: RawSchema<'_>,
+        typed_schema: RawSchema<'_>,
+        rules: &Rules,
+        position: &SchemaPosition,
+    ) {
+        let child_position =
+            |is_correlated: bool, max_children: Option<u64>, path: &str| SchemaPosition {
+                cardinality: position
+                    .cardinality
+                    .zip(max_children)
+                    .map(|(a, b)| a.saturating_mul(b)),
+                uncorrelatable_list: match &position.uncorrelatable_list {
+                    None if !is_correlated => Some(path.to_owned()),
+                    outer_list => outer_list.clone(),
+                },
             };
-            self.below(&format!(".properties[{name}]"), |check| {
-                check.node(schema, node, inner_rules, place);
+        for (name, inner_rules) in &rules.properties {
+            let Some(schema) = schema.property(name) else { continue };
+            let Some(typed_schema) = typed_schema.property(name) else { continue };
+            self.with_field_path(&format!(".properties[{name}]"), |validator| {
+                validator.validate_rules(schema, typed_schema, inner_rules, position);
             });
         }
         for (inner_rules, name, limit, is_correlated) in [
             (&rules.additional, "additionalProperties", "maxProperties", true),
-            (&rules.items, "items", "maxItems", !rules.keys().is_empty()),
+            (&rules.items, "items", "maxItems", !rules.list_map_keys().is_empty()),
         ] {
             if let (Some(rules), Some(schema), Some(inner)) =
-                (inner_rules, schema.inner(name), node.inner(name))
+                (inner_rules, schema.child_schema(name), typed_schema.child_schema(name))
             {
-                let place = inside(is_correlated, node.number(limit), &self.path);
-                self.below(&format!(".{name}"), |check| check.node(schema, inner, rules, &place));
+                let position =
+                    child_position(is_correlated, typed_schema.number_keyword(limit), &self.path);
+                self.with_field_path(&format!(".{name}"), |validator| {
+                    validator.validate_rules(schema, inner, rules, &position)
+                });
             }
         }
         for (index, rules) in &rules.all_of {
-            let Some(branch) = schema.list("allOf").get(*index).map(Schema) else { continue };
-            self.below(&format!(".allOf[{index}]"), |check| {
-                check.node(branch, node, rules, place);
+            let Some(branch) = schema.list_keyword("allOf").get(*index).map(RawSchema) else {
+                continue;
+            };
+            self.with_field_path(&format!(".allOf[{index}]"), |validator| {
+                validator.validate_rules(branch, typed_schema, rules, position);
             });
         }
     }
 
     /// Checks each default as a new value and as an unchanged one.
-    fn defaults(&mut self, schema: Schema<'_>, rules: &Rules, budget: &mut Budget) {
+    fn validate_defaults(&mut self, schema: RawSchema<'_>, rules: &Rules, budget: &mut Budget) {
         if self.errors.len() >= MAX_REPORTED {
             return;
         }
         if let Some(default) = schema.0.get("default") {
             let path = format!("{}.default", self.path);
-            let mut errors = rules.check_at(&path, default, None, budget).errors;
+            let mut errors = rules.check_with_budget(&path, default, None, budget).errors;
             if errors.is_empty() {
-                errors = rules.check_at(&path, default, Some(default), budget).errors;
+                errors = rules.check_with_budget(&path, default, Some(default), budget).errors;
             }
             self.errors.extend(errors);
         }
-        if let (Some(schema), Some(rules)) = (schema.inner("items"), &rules.items) {
-            self.below(".items", |check| check.defaults(schema, rules, budget));
+        if let (Some(schema), Some(rules)) = (schema.child_schema("items"), &rules.items) {
+            self.with_field_path(".items", |validator| {
+                validator.validate_defaults(schema, rules, budget)
+            });
         }
         for (name, rules) in &rules.properties {
             let Some(schema) = schema.property(name) else { continue };
-            self.below(&format!(".properties[{name}]"), |check| {
-                check.defaults(schema, rules, budget)
+            self.with_field_path(&format!(".properties[{name}]"), |validator| {
+                validator.validate_defaults(schema, rules, budget)
             });
         }
     }
 
-    fn below(&mut self, field: &str, visit: impl FnOnce(&mut Self)) {
-        let length = self.path.len();
+    fn with_field_path(&mut self, field: &str, visit: impl FnOnce(&mut Self)) {
+        let path_length = self.path.len();
         self.path.push_str(field);
         visit(self);
-        self.path.truncate(length);
+        self.path.truncate(path_length);
     }
 
-    fn count(&mut self, cost: u64, field: &str) {
-        self.total = self.total.saturating_add(cost);
-        let rank = self.costs.partition_point(|(other, _)| *other >= cost);
-        if rank < NAMED {
-            self.costs.insert(rank, (cost, format!("{}{field}", self.path)));
-            self.costs.truncate(NAMED);
+    fn record_cost(&mut self, cost: u64, field: &str) {
+        self.total_cost = self.total_cost.saturating_add(cost);
+        let rank = self.highest_costs.partition_point(|(other, _)| *other >= cost);
+        if rank < MAX_REPORTED_RULES {
+            self.highest_costs.insert(rank, (cost, format!("{}{field}", self.path)));
+            self.highest_costs.truncate(MAX_REPORTED_RULES);
         }
     }
 
     /// Checks the cost of all rules together.
-    fn total(&mut self, path: &str) {
-        let total = self.total;
-        if total <= SCHEMA_LIMIT {
+    fn validate_total_cost(&mut self, path: &str) {
+        let total = self.total_cost;
+        if total <= MAX_SCHEMA_COST {
             return;
         }
-        let named = self.costs.iter().filter(|(cost, _)| *cost > SCHEMA_LIMIT / 100);
+        let expensive_rules =
+            self.highest_costs.iter().filter(|(cost, _)| *cost > MAX_SCHEMA_COST / 100);
         let forbidden = |field: &str, detail: String| FieldError {
             field: field.to_owned(),
             reason: FieldReason::Forbidden,
@@ -206,14 +245,14 @@ impl Check {
         };
         let why = "contributed to estimated rule & messageExpression cost total exceeding cost \
                    limit for entire OpenAPIv3 schema";
-        self.errors.extend(named.map(|(_, field)| forbidden(field, why.to_owned())));
-        let what = "x-kubernetes-validations estimated rule & messageExpression cost total for \
+        self.errors.extend(expensive_rules.map(|(_, field)| forbidden(field, why.to_owned())));
+        let cost_name = "x-kubernetes-validations estimated rule & messageExpression cost total for \
                     entire OpenAPIv3 schema";
-        self.errors.push(forbidden(path, too_expensive(what, total, SCHEMA_LIMIT)));
+        self.errors.push(forbidden(path, cost_exceeded_message(cost_name, total, MAX_SCHEMA_COST)));
     }
 }
 
-fn too_expensive(what: &str, cost: u64, limit: u64) -> String {
+fn cost_exceeded_message(cost_name: &str, cost: u64, limit: u64) -> String {
     let factor = cost as f64 / limit as f64;
     let factor = match factor {
         factor if factor > 100.0 => "more than 100x".to_owned(),
@@ -221,7 +260,7 @@ fn too_expensive(what: &str, cost: u64, limit: u64) -> String {
         factor => format!("{factor:.1}x"),
     };
     format!(
-        "{what} exceeds budget by factor of {factor} (try simplifying the rule, or adding \
+        "{cost_name} exceeds budget by factor of {factor} (try simplifying the rule, or adding \
          maxItems, maxProperties, and maxLength where arrays, maps, and strings are declared)"
     )
 }

@@ -21,7 +21,7 @@ use serde_json::Value;
 use skiff_cel::{Decl, DeclKind, Env, ListDecl, ListOrder, Program, Type, escape};
 
 use crate::expressions;
-use schema::Schema;
+use schema::RawSchema;
 
 pub use check::Outcome;
 pub use definition::check_schema;
@@ -32,7 +32,7 @@ pub struct Rules {
     decl: Arc<Decl>,
     /// The type that errors show as the value, such as `object`.
     type_name: String,
-    here: Vec<Rule>,
+    local_rules: Vec<CompiledRule>,
     properties: BTreeMap<Box<str>, Rules>,
     additional: Option<Box<Rules>>,
     items: Option<Box<Rules>>,
@@ -42,7 +42,7 @@ pub struct Rules {
 
 /// A rule with its programs.
 #[derive(Debug)]
-struct Rule {
+struct CompiledRule {
     source: String,
     program: Result<Program, String>,
     /// The message; may be empty.
@@ -57,75 +57,84 @@ struct Rule {
 /// The types of an object's fields, for the expressions of admission policies. Fields
 /// without a type are missing.
 pub fn field_types(schema: &Value) -> Vec<(String, Type)> {
-    let declared = |(name, schema): (&String, Schema<'_>)| {
-        Some((escape(name)?, decl::declare(schema, schema.is_embedded())?.ty()))
+    let name_and_type = |(name, schema): (&String, RawSchema<'_>)| {
+        Some((escape(name)?, decl::declare_type(schema, schema.is_embedded())?.ty()))
     };
-    Schema(schema).properties().filter_map(declared).collect()
+    RawSchema(schema).properties().filter_map(name_and_type).collect()
 }
 
 /// Types of the fields that expressions cannot name, by the schema's address. All branches of
 /// an `allOf` share them.
-type Unnamed = HashMap<*const Value, Option<Arc<Decl>>>;
+type UnnameableFieldTypes = HashMap<*const Value, Option<Arc<Decl>>>;
 
 /// Variables by their index.
-const OLD_SELF: usize = 1;
+const OLD_SELF_INDEX: usize = 1;
 
 impl Rules {
     /// Compiles the rules of a version's schema; `None` if it has none.
     pub fn new(schema: &Value) -> Option<Rules> {
-        let schema = Schema(schema);
+        let schema = RawSchema(schema);
         if !schema.has_rules() {
             return None;
         }
-        Rules::of(schema, schema, &decl::declare(schema, true)?, &mut Unnamed::new())
+        Rules::compile_schema(
+            schema,
+            schema,
+            &decl::declare_type(schema, true)?,
+            &mut UnnameableFieldTypes::new(),
+        )
     }
 
     /// Fields by which items are found in the old list; without any they are not.
-    fn keys(&self) -> &[String] {
+    fn list_map_keys(&self) -> &[String] {
         match &self.decl.kind {
             DeclKind::List(ListDecl { order: ListOrder::Map(keys), .. }) => keys,
             _ => &[],
         }
     }
 
-    /// Compiles the rules of `schema`. In a branch of `allOf`, `node` is the schema outside of
+    /// Compiles the rules of `schema`. In a branch of `allOf`, `typed_schema` is the schema outside of
     /// it, which declares the type.
-    fn of(
-        schema: Schema<'_>,
-        node: Schema<'_>,
+    fn compile_schema(
+        schema: RawSchema<'_>,
+        typed_schema: RawSchema<'_>,
         decl: &Arc<Decl>,
-        unnamed: &mut Unnamed,
+        type_cache: &mut UnnameableFieldTypes,
     ) -> Option<Rules> {
-        let rules = schema.list("x-kubernetes-validations").iter();
-        let here: Vec<Rule> = rules.map(|rule| Rule::new(Schema(rule), node, decl)).collect();
+        let rules = schema.list_keyword("x-kubernetes-validations").iter();
+        let local_rules: Vec<CompiledRule> =
+            rules.map(|rule| CompiledRule::new(RawSchema(rule), typed_schema, decl)).collect();
         let properties: BTreeMap<Box<str>, Rules> = schema
             .properties()
             .filter(|(_, schema)| schema.has_rules())
             .filter_map(|(name, schema)| {
-                let node = node.property(name)?;
+                let typed_schema = typed_schema.property(name)?;
                 // A field whose name cannot be written has a type nevertheless.
                 let declared = skiff_cel::escape(name)
                     .and_then(|name| decl.field(&name).map(|field| Arc::clone(&field.decl)));
-                let declare = || decl::declare(node, node.is_embedded());
-                let address = std::ptr::from_ref(node.0);
-                let declared =
-                    declared.or_else(|| unnamed.entry(address).or_insert_with(declare).clone())?;
-                Some((name.as_str().into(), Rules::of(schema, node, &declared, unnamed)?))
+                let declare = || decl::declare_type(typed_schema, typed_schema.is_embedded());
+                let address = std::ptr::from_ref(typed_schema.0);
+                let declared = declared
+                    .or_else(|| type_cache.entry(address).or_insert_with(declare).clone())?;
+                let rules = Rules::compile_schema(schema, typed_schema, &declared, type_cache)?;
+                Some((name.as_str().into(), rules))
             })
             .collect();
-        let mut below = |name: &str| {
-            let schema = schema.inner(name)?;
-            let node = node.inner(name)?;
+        let mut compile_child = |name: &str| {
+            let schema = schema.child_schema(name)?;
+            let typed_schema = typed_schema.child_schema(name)?;
             let decl = decl.element().filter(|_| schema.has_rules())?;
-            Rules::of(schema, node, decl, unnamed).map(Box::new)
+            Rules::compile_schema(schema, typed_schema, decl, type_cache).map(Box::new)
         };
-        let additional = below("additionalProperties");
-        let items = below("items");
-        let branches = schema.list("allOf").iter().map(Schema).enumerate();
+        let additional = compile_child("additionalProperties");
+        let items = compile_child("items");
+        let branches = schema.list_keyword("allOf").iter().map(RawSchema).enumerate();
         let all_of: Vec<(usize, Rules)> = branches
-            .filter_map(|(index, branch)| Some((index, Rules::of(branch, node, decl, unnamed)?)))
+            .filter_map(|(index, branch)| {
+                Some((index, Rules::compile_schema(branch, typed_schema, decl, type_cache)?))
+            })
             .collect();
-        if here.is_empty()
+        if local_rules.is_empty()
             && properties.is_empty()
             && additional.is_none()
             && items.is_none()
@@ -135,8 +144,8 @@ impl Rules {
         }
         Some(Rules {
             decl: Arc::clone(decl),
-            type_name: node.text("type").to_owned(),
-            here,
+            type_name: typed_schema.string_keyword("type").to_owned(),
+            local_rules,
             properties,
             additional,
             items,
@@ -145,45 +154,48 @@ impl Rules {
     }
 }
 
-impl Rule {
-    fn new(rule: Schema<'_>, node: Schema<'_>, decl: &Arc<Decl>) -> Rule {
-        let optional_old_self = rule.flag("optionalOldSelf");
-        let env = env(decl, optional_old_self);
-        let message = rule.text("messageExpression");
+impl CompiledRule {
+    fn new(rule: RawSchema<'_>, typed_schema: RawSchema<'_>, decl: &Arc<Decl>) -> CompiledRule {
+        let optional_old_self = rule.bool_keyword("optionalOldSelf");
+        let env = rule_environment(decl, optional_old_self);
+        let message = rule.string_keyword("messageExpression");
         let message_program = (!message.trim().is_empty())
             .then(|| expressions::compile(&env, message, &[Type::Text]));
-        let program = match env.compile(rule.text("rule")) {
+        let program = match env.compile(rule.string_keyword("rule")) {
             Err(err) => Err(format!("compilation failed: {err}")),
             Ok(program) if matches!(program.ty(), Type::Bool) => Ok(program),
             Ok(_) => Err("cel expression must evaluate to a bool".to_owned()),
         };
-        Rule {
-            source: rule.text("rule").trim().to_owned(),
+        CompiledRule {
+            source: rule.string_keyword("rule").trim().to_owned(),
             program,
-            message: rule.text("message").trim().to_owned(),
+            message: rule.string_keyword("message").trim().to_owned(),
             message_program,
-            reason: rule.text("reason").to_owned(),
-            field_path: field_path::normalize(rule.text("fieldPath").trim(), node),
+            reason: rule.string_keyword("reason").to_owned(),
+            field_path: field_path::to_error_path(
+                rule.string_keyword("fieldPath").trim(),
+                typed_schema,
+            ),
             optional_old_self,
         }
     }
 
     /// The name of the rule in errors: its message, or the rule itself.
-    fn name(&self) -> &str {
+    fn name_in_errors(&self) -> &str {
         if self.message.is_empty() { &self.source } else { &self.message }
     }
 
     fn reads_old_self(&self) -> bool {
-        self.program.as_ref().is_ok_and(|program| program.reads(OLD_SELF))
+        self.program.as_ref().is_ok_and(|program| program.reads(OLD_SELF_INDEX))
     }
 }
 
 /// The variables `self` and `oldSelf`.
-fn env(decl: &Arc<Decl>, optional_old_self: bool) -> Env {
-    let old = if optional_old_self { Type::optional(decl.ty()) } else { decl.ty() };
+fn rule_environment(decl: &Arc<Decl>, optional_old_self: bool) -> Env {
+    let old_self_type = if optional_old_self { Type::optional(decl.ty()) } else { decl.ty() };
     expressions::env()
         .with_variable("self", decl.ty())
-        .with_variable("oldSelf", old)
+        .with_variable("oldSelf", old_self_type)
         .with_sizes_of(decl)
 }
 

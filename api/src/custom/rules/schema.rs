@@ -4,50 +4,50 @@ use serde_json::{Map, Value};
 
 /// A schema as it was written, and structural.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Schema<'s>(pub(super) &'s Value);
+pub(super) struct RawSchema<'s>(pub(super) &'s Value);
 
-impl<'s> Schema<'s> {
-    pub(super) fn text(self, name: &str) -> &'s str {
+impl<'s> RawSchema<'s> {
+    pub(super) fn string_keyword(self, name: &str) -> &'s str {
         self.0.get(name).and_then(Value::as_str).unwrap_or_default()
     }
 
-    pub(super) fn flag(self, name: &str) -> bool {
+    pub(super) fn bool_keyword(self, name: &str) -> bool {
         self.0.get(name).and_then(Value::as_bool).unwrap_or(false)
     }
 
-    pub(super) fn number(self, name: &str) -> Option<u64> {
+    pub(super) fn number_keyword(self, name: &str) -> Option<u64> {
         self.0.get(name).and_then(Value::as_u64)
     }
 
-    pub(super) fn list(self, name: &str) -> &'s [Value] {
+    pub(super) fn list_keyword(self, name: &str) -> &'s [Value] {
         self.0.get(name).and_then(Value::as_array).map_or(&[], Vec::as_slice)
     }
 
     /// The schema in a field of this one.
-    pub(super) fn inner(self, name: &str) -> Option<Schema<'s>> {
-        self.0.get(name).filter(|schema| schema.is_object()).map(Schema)
+    pub(super) fn child_schema(self, name: &str) -> Option<RawSchema<'s>> {
+        self.0.get(name).filter(|schema| schema.is_object()).map(RawSchema)
     }
 
-    pub(super) fn properties(self) -> impl Iterator<Item = (&'s String, Schema<'s>)> {
+    pub(super) fn properties(self) -> impl Iterator<Item = (&'s String, RawSchema<'s>)> {
         let properties = self.0.get("properties").and_then(Value::as_object);
-        properties.into_iter().flat_map(Map::iter).map(|(name, schema)| (name, Schema(schema)))
+        properties.into_iter().flat_map(Map::iter).map(|(name, schema)| (name, RawSchema(schema)))
     }
 
-    pub(super) fn property(self, name: &str) -> Option<Schema<'s>> {
-        self.0.get("properties")?.get(name).map(Schema)
+    pub(super) fn property(self, name: &str) -> Option<RawSchema<'s>> {
+        self.0.get("properties")?.get(name).map(RawSchema)
     }
 
     /// Whether the value is a whole object with its own `kind` and `metadata`.
     pub(super) fn is_embedded(self) -> bool {
-        self.flag("x-kubernetes-embedded-resource")
+        self.bool_keyword("x-kubernetes-embedded-resource")
     }
 
     /// Whether there are rules here or below.
     pub(super) fn has_rules(self) -> bool {
-        !self.list("x-kubernetes-validations").is_empty()
+        !self.list_keyword("x-kubernetes-validations").is_empty()
             || self.properties().any(|(_, schema)| schema.has_rules())
-            || self.inner("additionalProperties").is_some_and(Schema::has_rules)
-            || self.inner("items").is_some_and(Schema::has_rules)
-            || self.list("allOf").iter().any(|branch| Schema(branch).has_rules())
+            || self.child_schema("additionalProperties").is_some_and(RawSchema::has_rules)
+            || self.child_schema("items").is_some_and(RawSchema::has_rules)
+            || self.list_keyword("allOf").iter().any(|branch| RawSchema(branch).has_rules())
     }
 }

@@ -4,13 +4,13 @@ use super::{Rules, check_schema};
 use crate::field::FieldReason;
 
 /// A schema with these properties of `spec` and one rule on `spec`.
-fn schema(properties: Value, rule: Value) -> Value {
+fn schema_with_rule(properties: Value, rule: Value) -> Value {
     json!({"type": "object", "properties": {"spec": {
         "type": "object", "properties": properties, "x-kubernetes-validations": [rule],
     }}})
 }
 
-fn errors(schema: &Value, new: Value, old: Option<Value>) -> Vec<String> {
+fn errors_and_warnings(schema: &Value, new: Value, old: Option<Value>) -> Vec<String> {
     let rules = Rules::new(schema).unwrap();
     let outcome = rules.check(&new, old.as_ref());
     let line = |error: &crate::field::FieldError| {
@@ -21,7 +21,7 @@ fn errors(schema: &Value, new: Value, old: Option<Value>) -> Vec<String> {
 }
 
 #[test]
-fn rules_speak_for_themselves() {
+fn rules_choose_the_message_reason_and_field_of_their_error() {
     let fields = json!({"min": {"type": "integer"}, "max": {"type": "integer"}});
     let object = json!({"spec": {"min": 5, "max": 3}});
     let cases = [
@@ -44,8 +44,8 @@ fn rules_speak_for_themselves() {
         ),
     ];
     for (rule, expected) in cases {
-        let schema = schema(fields.clone(), rule.clone());
-        assert_eq!(errors(&schema, object.clone(), None), [expected], "{rule}");
+        let schema = schema_with_rule(fields.clone(), rule.clone());
+        assert_eq!(errors_and_warnings(&schema, object.clone(), None), [expected], "{rule}");
         assert!(check_schema(&schema, "s").is_empty(), "{rule}");
     }
 }
@@ -67,14 +67,14 @@ fn old_values_are_found_by_place_and_key() {
     let port = |name: &str, port: u16| json!({"name": name, "port": port});
     let object = |name: &str, ports: Value| json!({"spec": {"name": name, "ports": ports}});
     let old = object("a", json!([port("x", 1), port("y", 2)]));
-    assert!(errors(&schema, old.clone(), None).is_empty());
-    assert!(errors(&schema, old.clone(), Some(old.clone())).is_empty());
+    assert!(errors_and_warnings(&schema, old.clone(), None).is_empty());
+    assert!(errors_and_warnings(&schema, old.clone(), Some(old.clone())).is_empty());
     // Another order is no change, and a new item has no old value.
     let moved = object("a", json!([port("y", 2), port("z", 3), port("x", 1)]));
-    assert!(errors(&schema, moved, Some(old.clone())).is_empty());
+    assert!(errors_and_warnings(&schema, moved, Some(old.clone())).is_empty());
     let changed = object("b", json!([port("x", 5)]));
     assert_eq!(
-        errors(&schema, changed, Some(old)),
+        errors_and_warnings(&schema, changed, Some(old)),
         ["spec.name: Invalid: immutable", "spec.ports[0].port: Invalid: immutable"]
     );
 }
@@ -87,7 +87,10 @@ fn fields_of_an_atomic_map_have_old_values() {
     }}});
     assert!(check_schema(&schema, "s").is_empty());
     let object = |name: &str| json!({"ref": {"name": name}});
-    assert_eq!(errors(&schema, object("b"), Some(object("a"))), ["ref.name: Invalid: immutable"]);
+    assert_eq!(
+        errors_and_warnings(&schema, object("b"), Some(object("a"))),
+        ["ref.name: Invalid: immutable"]
+    );
 }
 
 #[test]
@@ -102,10 +105,13 @@ fn unchanged_values_may_break_new_rules() {
     let object = |size: u8, tag: &str, other: &str| json!({"spec": {"size": size, "tags": [tag], "other": other}});
     let old = object(20, "bad", "a");
     assert_eq!(
-        errors(&schema, object(20, "bad", "b"), Some(old.clone())),
+        errors_and_warnings(&schema, object(20, "bad", "b"), Some(old.clone())),
         ["warning: spec.size: Invalid: large", "warning: spec.tags[0]: Invalid: bad"]
     );
-    assert_eq!(errors(&schema, object(21, "ok", "b"), Some(old)), ["spec.size: Invalid: large"]);
+    assert_eq!(
+        errors_and_warnings(&schema, object(21, "ok", "b"), Some(old)),
+        ["spec.size: Invalid: large"]
+    );
 }
 
 #[test]
@@ -113,11 +119,11 @@ fn an_optional_old_self_sees_creations() {
     let rule = json!({
         "rule": "oldSelf.hasValue() || self.phase == 'New'", "optionalOldSelf": true, "message": "m",
     });
-    let schema = schema(json!({"phase": {"type": "string"}}), rule);
+    let schema = schema_with_rule(json!({"phase": {"type": "string"}}), rule);
     let object = |phase: &str| json!({"spec": {"phase": phase}});
-    assert_eq!(errors(&schema, object("Old"), None), ["spec: Invalid: m"]);
-    assert!(errors(&schema, object("New"), None).is_empty());
-    assert!(errors(&schema, object("Old"), Some(object("New"))).is_empty());
+    assert_eq!(errors_and_warnings(&schema, object("Old"), None), ["spec: Invalid: m"]);
+    assert!(errors_and_warnings(&schema, object("New"), None).is_empty());
+    assert!(errors_and_warnings(&schema, object("Old"), Some(object("New"))).is_empty());
 }
 
 #[test]
@@ -126,15 +132,15 @@ fn the_root_knows_kind_and_name() {
         {"rule": "self.metadata.name.size() < 5 && self.kind == 'Widget'", "message": "m"},
     ]});
     let object = |name: &str| json!({"kind": "Widget", "metadata": {"name": name, "labels": {}}});
-    assert!(errors(&schema, object("abc"), None).is_empty());
-    assert_eq!(errors(&schema, object("abcdef"), None), [": Invalid: m"]);
+    assert!(errors_and_warnings(&schema, object("abc"), None).is_empty());
+    assert_eq!(errors_and_warnings(&schema, object("abcdef"), None), [": Invalid: m"]);
 }
 
 #[test]
 fn definitions_are_refused_with_the_rules_path() {
     let text =
         json!({"s": {"type": "string"}, "l": {"type": "array", "items": {"type": "string"}}});
-    let at = "s.properties[spec].x-kubernetes-validations[0]";
+    let rule_path = "s.properties[spec].x-kubernetes-validations[0]";
     let cases = [
         (json!({"rule": "self.nope"}), "rule", "undefined field 'nope'"),
         (json!({"rule": "self.s"}), "rule", "cel expression must evaluate to a bool"),
@@ -156,17 +162,17 @@ fn definitions_are_refused_with_the_rules_path() {
         ),
     ];
     for (rule, field, detail) in cases {
-        let found = check_schema(&schema(text.clone(), rule.clone()), "s");
-        assert_eq!(found[0].field, format!("{at}.{field}"), "{rule}");
-        assert!(found[0].detail.contains(detail), "{rule}: {}", found[0].detail);
+        let errors = check_schema(&schema_with_rule(text.clone(), rule.clone()), "s");
+        assert_eq!(errors[0].field, format!("{rule_path}.{field}"), "{rule}");
+        assert!(errors[0].detail.contains(detail), "{rule}: {}", errors[0].detail);
     }
     let uncorrelated = json!({"type": "object", "properties": {"l": {"type": "array", "items": {
         "type": "string", "maxLength": 5, "x-kubernetes-validations": [{"rule": "self == oldSelf"}],
     }}}});
-    let found = check_schema(&uncorrelated, "s");
+    let errors = check_schema(&uncorrelated, "s");
     let detail =
         "oldSelf cannot be used on the uncorrelatable portion of the schema within s.properties[l]";
-    assert_eq!((found[0].reason, found[0].detail.as_str()), (FieldReason::Invalid, detail));
+    assert_eq!((errors[0].reason, errors[0].detail.as_str()), (FieldReason::Invalid, detail));
 }
 
 #[test]
@@ -176,9 +182,9 @@ fn the_budget_of_an_object_is_shared() {
     ]});
     let schema = json!({"type": "object", "properties": {"l": {"type": "array", "items": item}}});
     let rules = Rules::new(&schema).unwrap();
-    let found = rules.check(&json!({"l": vec![1; 1000]}), None).errors;
-    assert_eq!(found.len(), 1);
-    assert!(found[0].detail.contains("running out of cost budget"), "{}", found[0].detail);
+    let errors = rules.check(&json!({"l": vec![1; 1000]}), None).errors;
+    assert_eq!(errors.len(), 1);
+    assert!(errors[0].detail.contains("running out of cost budget"), "{}", errors[0].detail);
 }
 
 #[test]

@@ -4,44 +4,48 @@ use std::collections::HashSet;
 
 use serde_json::{Map, Value, json};
 
-use super::{BRANCHES, MAX_REPORTED, flag, object, properties, schemas, text};
-use crate::custom::prune::META;
+use super::{
+    BRANCH_KEYWORDS, MAX_REPORTED, bool_keyword, object_keyword, objects_in_list, property_schemas,
+    string_keyword,
+};
+use crate::custom::prune::COMMON_FIELD_NAMES;
 use crate::field::{Errors, Path};
 
-const TYPES: [&str; 6] = ["array", "boolean", "integer", "number", "object", "string"];
+const SUPPORTED_TYPES: [&str; 6] = ["array", "boolean", "integer", "number", "object", "string"];
 
 /// Position of a schema, on which some rules depend.
 #[derive(Clone, Copy)]
-pub(super) struct Place {
-    root: bool,
+pub(super) struct SchemaPosition {
+    is_root: bool,
     /// Inside `apiVersion`, `kind` or `metadata` of an object.
-    in_meta: bool,
+    in_common_field: bool,
     /// Reason for which defaults are forbidden.
-    no_defaults: Option<&'static str>,
+    no_defaults_reason: Option<&'static str>,
 }
 
-impl Place {
-    pub(super) const ROOT: Place = Place { root: true, in_meta: false, no_defaults: None };
+impl SchemaPosition {
+    pub(super) const ROOT: SchemaPosition =
+        SchemaPosition { is_root: true, in_common_field: false, no_defaults_reason: None };
 }
 
 /// Checks the rules that hold for every schema.
-pub(super) fn general(
+pub(super) fn check_keywords(
     schema: &Map<String, Value>,
     path: &Path<'_>,
-    place: Place,
+    position: SchemaPosition,
     errors: &mut Errors,
 ) {
     if errors.len() > MAX_REPORTED {
         return;
     }
-    let kind = text(schema, "type");
+    let kind = string_keyword(schema, "type");
     if kind == "null" {
         let why = "type cannot be set to null, use nullable as an alternative";
         errors.forbidden(&path.child("type"), why);
-    } else if !kind.is_empty() && !TYPES.contains(&kind) {
-        errors.not_supported(&path.child("type"), kind, &TYPES);
+    } else if !kind.is_empty() && !SUPPORTED_TYPES.contains(&kind) {
+        errors.not_supported(&path.child("type"), kind, &SUPPORTED_TYPES);
     }
-    if let Some(reason) = place.no_defaults
+    if let Some(reason) = position.no_defaults_reason
         && schema.get("default").is_some_and(|value| !value.is_null())
     {
         errors.forbidden(&path.child("default"), format!("must not be set {reason}"));
@@ -53,77 +57,87 @@ pub(super) fn general(
             errors.forbidden(&path.child(name), format!("{name} is not supported"));
         }
     }
-    if !text(schema, "$schema").is_empty() {
+    if !string_keyword(schema, "$schema").is_empty() {
         errors.forbidden(&path.child("$schema"), "$schema is not supported");
     }
     if schema.get("items").is_some_and(Value::is_array) {
         let why = "items must be a schema object and not an array";
         errors.forbidden(&path.child("items"), why);
     }
-    if place.in_meta && flag(schema, "x-kubernetes-embedded-resource") {
+    if position.in_common_field && bool_keyword(schema, "x-kubernetes-embedded-resource") {
         let path = path.child("x-kubernetes-embedded-resource");
         errors.forbidden(&path, "must not be used inside of resource meta");
     }
-    if flag(schema, "uniqueItems") {
+    if bool_keyword(schema, "uniqueItems") {
         let why =
             "uniqueItems cannot be set to true since the runtime complexity becomes quadratic";
         errors.forbidden(&path.child("uniqueItems"), why);
     }
-    let inner = Place { root: false, ..place };
-    let fields = object(schema, "properties").is_some_and(|fields| !fields.is_empty());
-    let additional = path.child("additionalProperties");
+    let inner = SchemaPosition { is_root: false, ..position };
+    let has_properties =
+        object_keyword(schema, "properties").is_some_and(|fields| !fields.is_empty());
+    let additional_path = path.child("additionalProperties");
     match schema.get("additionalProperties") {
         None | Some(Value::Null) => {}
         Some(value) => {
-            if fields && *value != Value::Bool(true) {
+            if has_properties && *value != Value::Bool(true) {
                 let why = "additionalProperties and properties are mutual exclusive";
-                errors.forbidden(&additional, why);
+                errors.forbidden(&additional_path, why);
             }
             if let Some(schema) = value.as_object() {
                 let reason = "inside additionalProperties applying to object metadata";
-                let no_defaults = if place.in_meta { Some(reason) } else { place.no_defaults };
-                general(schema, &additional, Place { no_defaults, ..inner }, errors);
+                let no_defaults_reason = if position.in_common_field {
+                    Some(reason)
+                } else {
+                    position.no_defaults_reason
+                };
+                check_keywords(
+                    schema,
+                    &additional_path,
+                    SchemaPosition { no_defaults_reason, ..inner },
+                    errors,
+                );
             }
         }
     }
-    let whole = place.root || flag(schema, "x-kubernetes-embedded-resource");
+    let is_resource = position.is_root || bool_keyword(schema, "x-kubernetes-embedded-resource");
     let field_path = path.child("properties");
-    for (name, schema) in properties(schema) {
+    for (name, schema) in property_schemas(schema) {
         let mut inner = inner;
-        if whole && META.contains(&name.as_str()) {
-            inner.in_meta = true;
-            if place.root {
-                inner.no_defaults = Some(match name.as_str() {
+        if is_resource && COMMON_FIELD_NAMES.contains(&name.as_str()) {
+            inner.in_common_field = true;
+            if position.is_root {
+                inner.no_defaults_reason = Some(match name.as_str() {
                     "apiVersion" => "in top-level apiVersion",
                     "kind" => "in top-level kind",
                     _ => "in top-level metadata",
                 });
             }
         }
-        general(schema, &field_path.key(name), inner, errors);
+        check_keywords(schema, &field_path.key(name), inner, errors);
     }
-    for name in BRANCHES {
+    for name in BRANCH_KEYWORDS {
         let branches = path.child(name);
-        for (at, branch) in schemas(schema, name) {
-            general(branch, &branches.index(at), inner, errors);
+        for (index, branch) in objects_in_list(schema, name) {
+            check_keywords(branch, &branches.index(index), inner, errors);
         }
     }
     for name in ["not", "items"] {
-        if let Some(schema) = object(schema, name) {
-            general(schema, &path.child(name), inner, errors);
+        if let Some(schema) = object_keyword(schema, name) {
+            check_keywords(schema, &path.child(name), inner, errors);
         }
     }
     if schema.get("x-kubernetes-preserve-unknown-fields") == Some(&Value::Bool(false)) {
         let path = path.child("x-kubernetes-preserve-unknown-fields");
         errors.invalid(&path, false, "must be true or undefined");
     }
-    ownership(schema, path, errors);
-    rules(schema, path, errors);
+    check_map_and_list_types(schema, path, errors);
+    check_cel_rule_fields(schema, path, errors);
 }
 
 /// Checks the type of a map or list for server-side apply.
-fn ownership(schema: &Map<String, Value>, path: &Path<'_>, errors: &mut Errors) {
-    let kind = text(schema, "type");
+fn check_map_and_list_types(schema: &Map<String, Value>, path: &Path<'_>, errors: &mut Errors) {
+    let kind = string_keyword(schema, "type");
     for (name, wanted, values) in [
         ("x-kubernetes-map-type", "object", &["atomic", "granular"][..]),
         ("x-kubernetes-list-type", "array", &["atomic", "set", "map"][..]),
@@ -152,9 +166,9 @@ fn ownership(schema: &Map<String, Value>, path: &Path<'_>, errors: &mut Errors) 
         }
     }
     let items_path = path.child("items");
-    let items = object(schema, "items");
+    let items = object_keyword(schema, "items");
     if let (Some("set" | "map"), Some(items)) = (list_type, items)
-        && flag(items, "nullable")
+        && bool_keyword(items, "nullable")
     {
         let why = format!(
             "cannot be nullable when x-kubernetes-list-type is {}",
@@ -164,14 +178,14 @@ fn ownership(schema: &Map<String, Value>, path: &Path<'_>, errors: &mut Errors) 
     }
     match (list_type, items) {
         (Some("set"), Some(items)) => {
-            let (name, is_atomic) = match text(items, "type") {
+            let (name, is_atomic) = match string_keyword(items, "type") {
                 "array" => {
                     let name = "x-kubernetes-list-type";
-                    (name, matches!(text(items, name), "" | "atomic"))
+                    (name, matches!(string_keyword(items, name), "" | "atomic"))
                 }
                 "object" => {
                     let name = "x-kubernetes-map-type";
-                    (name, text(items, name) == "atomic")
+                    (name, string_keyword(items, name) == "atomic")
                 }
                 _ => return,
             };
@@ -190,22 +204,22 @@ fn ownership(schema: &Map<String, Value>, path: &Path<'_>, errors: &mut Errors) 
                 let why = "must have a schema if x-kubernetes-list-type is map";
                 return errors.required(&items_path, why);
             };
-            list_of_maps(items, &keys, &items_path, &keys_path, errors);
+            check_list_map_keys(items, &keys, &items_path, &keys_path, errors);
         }
         _ => {}
     }
 }
 
-fn list_of_maps(
+fn check_list_map_keys(
     items: &Map<String, Value>,
     keys: &[&str],
     path: &Path<'_>,
     keys_path: &Path<'_>,
     errors: &mut Errors,
 ) {
-    if text(items, "type") != "object" {
+    if string_keyword(items, "type") != "object" {
         let why = "must be object if parent array's x-kubernetes-list-type is map";
-        return errors.invalid(&path.child("type"), text(items, "type"), why);
+        return errors.invalid(&path.child("type"), string_keyword(items, "type"), why);
     }
     let mut seen = HashSet::new();
     let fields = path.child("properties");
@@ -216,20 +230,22 @@ fn list_of_maps(
         if !seen.insert(key) {
             return errors.invalid(keys_path, json!(keys), "must not contain duplicate entries");
         }
-        let Some(schema) = object(items, "properties").and_then(|all| object(all, key)) else {
+        let Some(schema) = object_keyword(items, "properties")
+            .and_then(|properties| object_keyword(properties, key))
+        else {
             let why = "entries must all be names of item properties";
             return errors.invalid(keys_path, json!(keys), why);
         };
         let field = fields.key(key);
-        if matches!(text(schema, "type"), "array" | "object") {
+        if matches!(string_keyword(schema, "type"), "array" | "object") {
             let why = "must be a scalar type if parent array's x-kubernetes-list-type is map";
-            errors.invalid(&field.child("type"), text(schema, "type"), why);
+            errors.invalid(&field.child("type"), string_keyword(schema, "type"), why);
         }
         if !required.contains(key) && schema.get("default").is_none_or(Value::is_null) {
             let why = "this property is in x-kubernetes-list-map-keys, so it must have a default or be a required property";
             errors.required(&field.child("default"), why);
         }
-        if flag(schema, "nullable") {
+        if bool_keyword(schema, "nullable") {
             let why = "this property is in x-kubernetes-list-map-keys, so it cannot be nullable";
             errors.forbidden(&field.child("nullable"), why);
         }
@@ -237,22 +253,23 @@ fn list_of_maps(
 }
 
 /// Checks the fields of CEL rules, apart from the expressions.
-fn rules(schema: &Map<String, Value>, path: &Path<'_>, errors: &mut Errors) {
+fn check_cel_rule_fields(schema: &Map<String, Value>, path: &Path<'_>, errors: &mut Errors) {
     const REASONS: [&str; 4] =
         ["FieldValueDuplicate", "FieldValueForbidden", "FieldValueInvalid", "FieldValueRequired"];
-    let has_breaks = |text: &str| text.contains(['\n', '\r']);
-    let all = path.child("x-kubernetes-validations");
-    for (at, rule) in schemas(schema, "x-kubernetes-validations") {
-        let path = all.index(at);
-        let (text, message) = (text(rule, "rule"), text(rule, "message"));
+    let has_line_breaks = |text: &str| text.contains(['\n', '\r']);
+    let rules_path = path.child("x-kubernetes-validations");
+    for (index, rule) in objects_in_list(schema, "x-kubernetes-validations") {
+        let path = rules_path.index(index);
+        let expression = string_keyword(rule, "rule");
+        let message = string_keyword(rule, "message");
         let message_path = path.child("message");
-        if text.trim().is_empty() {
+        if expression.trim().is_empty() {
             errors.required(&path.child("rule"), "rule is not specified");
         } else if !message.is_empty() && message.trim().is_empty() {
             errors.invalid(&message_path, message, "message must be non-empty if specified");
-        } else if has_breaks(message.trim()) {
+        } else if has_line_breaks(message.trim()) {
             errors.invalid(&message_path, message, "message must not contain line breaks");
-        } else if has_breaks(text.trim()) && message.trim().is_empty() {
+        } else if has_line_breaks(expression.trim()) && message.trim().is_empty() {
             let why = "message must be specified if rule contains line breaks";
             errors.required(&message_path, why);
         }
@@ -261,7 +278,7 @@ fn rules(schema: &Map<String, Value>, path: &Path<'_>, errors: &mut Errors) {
             if !value.is_empty() && value.trim().is_empty() {
                 let why = format!("{name} must be non-empty if specified");
                 errors.invalid(&path.child(name), value, why);
-            } else if name == "fieldPath" && has_breaks(value) {
+            } else if name == "fieldPath" && has_line_breaks(value) {
                 errors.invalid(&path.child(name), value, "fieldPath must not contain line breaks");
             }
         }

@@ -13,14 +13,16 @@ use crate::expressions::admission::Options;
 use crate::expressions::{self, admission};
 use crate::field::{Errors, Path, SPEC, fill, json, list, text};
 use crate::meta::split_api_version;
-use crate::validation::lists::{distinct, each, lone_wildcard};
+use crate::validation::lists::{
+    reject_duplicate_keys, reject_values_beside_wildcard, validate_each,
+};
 use crate::validation::meta::label_selector;
 use crate::validation::names;
 
 const OPERATIONS: [&str; 5] = ["*", "CONNECT", "CREATE", "DELETE", "UPDATE"];
 
 /// Compiles the expression in the field `expression` of `path`.
-pub(super) fn expression(
+pub(super) fn validate_cel_expression(
     errors: &mut Errors,
     env: &Env,
     source: &str,
@@ -42,29 +44,38 @@ pub(super) fn default_match_resources(resources: &mut MatchResources) {
     }
 }
 
-pub(super) fn match_resources(errors: &mut Errors, resources: &MatchResources, path: &Path<'_>) {
+pub(super) fn validate_match_resources(
+    errors: &mut Errors,
+    resources: &MatchResources,
+    path: &Path<'_>,
+) {
     label_selector(errors, resources.object_selector.as_ref(), &path.child("objectSelector"));
     let namespaces = resources.namespace_selector.as_ref();
     label_selector(errors, namespaces, &path.child("namespaceSelector"));
     let policy = resources.match_policy.as_deref();
     errors.one_of(&path.child("matchPolicy"), policy, &["Equivalent", "Exact"]);
-    each(errors, list(&resources.resource_rules), &path.child("resourceRules"), rule);
-    each(
+    validate_each(
+        errors,
+        list(&resources.resource_rules),
+        &path.child("resourceRules"),
+        validate_rule,
+    );
+    validate_each(
         errors,
         list(&resources.exclude_resource_rules),
         &path.child("excludeResourceRules"),
-        rule,
+        validate_rule,
     );
 }
 
 /// Checks a rule. Those of webhooks are rules without names.
-pub(super) fn rule(errors: &mut Errors, rule: &NamedRuleWithOperations, path: &Path<'_>) {
-    let objects = list(&rule.resource_names);
-    let at = path.child("resourceNames");
-    each(errors, objects, &at, |errors, name, path| {
+pub(super) fn validate_rule(errors: &mut Errors, rule: &NamedRuleWithOperations, path: &Path<'_>) {
+    let resource_names = list(&rule.resource_names);
+    let names_path = path.child("resourceNames");
+    validate_each(errors, resource_names, &names_path, |errors, name, path| {
         errors.format(path, name, names::path_segment);
     });
-    distinct(errors, objects, &at, None);
+    reject_duplicate_keys(errors, resource_names, &names_path, None);
     for (field, values, noun) in [
         ("operations", &rule.operations, "operations"),
         ("apiGroups", &rule.api_groups, "API groups"),
@@ -73,25 +84,35 @@ pub(super) fn rule(errors: &mut Errors, rule: &NamedRuleWithOperations, path: &P
         if list(values).is_empty() {
             errors.required(&path.child(field), "");
         }
-        lone_wildcard(errors, list(values), &path.child(field), noun);
+        reject_values_beside_wildcard(errors, list(values), &path.child(field), noun);
     }
-    each(errors, list(&rule.operations), &path.child("operations"), |errors, it, path| {
-        errors.one_of(path, Some(it), &OPERATIONS);
-    });
-    each(errors, list(&rule.api_versions), &path.child("apiVersions"), |errors, it, path| {
-        errors.non_empty(it, path);
-    });
-    resources(errors, list(&rule.resources), &path.child("resources"));
+    validate_each(
+        errors,
+        list(&rule.operations),
+        &path.child("operations"),
+        |errors, operation, path| {
+            errors.one_of(path, Some(operation), &OPERATIONS);
+        },
+    );
+    validate_each(
+        errors,
+        list(&rule.api_versions),
+        &path.child("apiVersions"),
+        |errors, version, path| {
+            errors.non_empty(version, path);
+        },
+    );
+    validate_rule_resources(errors, list(&rule.resources), &path.child("resources"));
     errors.one_of(&path.child("scope"), rule.scope.as_deref(), &["*", "Cluster", "Namespaced"]);
 }
 
 /// Refuses resources that a wildcard covers. As upstream, the order matters.
-fn resources(errors: &mut Errors, resources: &[String], path: &Path<'_>) {
+fn validate_rule_resources(errors: &mut Errors, resources: &[String], path: &Path<'_>) {
     if resources.is_empty() {
         errors.required(path, "");
     }
     let mut listed = HashSet::new();
-    each(errors, resources, path, |errors, name, path| {
+    validate_each(errors, resources, path, |errors, name, path| {
         errors.non_empty(name, path);
         if let Some((resource, subresource)) = name.split_once('/') {
             for wildcard in [format!("{resource}/*"), format!("*/{subresource}")] {
@@ -107,16 +128,21 @@ fn resources(errors: &mut Errors, resources: &[String], path: &Path<'_>) {
         let detail = "if '*/*' is present, must not specify other resources";
         errors.invalid(path, json(resources), detail);
     }
-    let last = resources.iter().rfind(|name| !name.is_empty() && !name.contains('/'));
-    if listed.contains("*") && last.is_some_and(|name| name != "*") {
+    let last_without_subresource =
+        resources.iter().rfind(|name| !name.is_empty() && !name.contains('/'));
+    if listed.contains("*") && last_without_subresource.is_some_and(|name| name != "*") {
         let detail = "if '*' is present, must not specify other resources without subresources";
         errors.invalid(path, json(resources), detail);
     }
 }
 
 /// As [`match_resources`], for mutations: a deletion has no object to change.
-pub(super) fn mutated_resources(errors: &mut Errors, resources: &MatchResources, path: &Path<'_>) {
-    match_resources(errors, resources, path);
+pub(super) fn validate_mutating_match_resources(
+    errors: &mut Errors,
+    resources: &MatchResources,
+    path: &Path<'_>,
+) {
+    validate_match_resources(errors, resources, path);
     let path = path.child("resourceRules.operations");
     for operation in list(&resources.resource_rules).iter().flat_map(|rule| list(&rule.operations))
     {
@@ -125,7 +151,7 @@ pub(super) fn mutated_resources(errors: &mut Errors, resources: &MatchResources,
 }
 
 /// Checks the kind of a policy's parameters.
-pub(super) fn param_kind(errors: &mut Errors, kind: &ParamKind) {
+pub(super) fn validate_param_kind(errors: &mut Errors, kind: &ParamKind) {
     let path = SPEC.child("paramKind");
     errors.required_format(&path.child("apiVersion"), text(&kind.api_version), |value| {
         match split_api_version(value) {
@@ -140,7 +166,7 @@ pub(super) fn param_kind(errors: &mut Errors, kind: &ParamKind) {
     });
 }
 
-fn is_identifier(name: &str) -> bool {
+fn is_cel_identifier(name: &str) -> bool {
     const RESERVED: &str = "as break const continue else false for function if import in let \
                             loop namespace null package return true var void while";
     !name.starts_with(|first: char| first.is_ascii_digit())
@@ -149,13 +175,17 @@ fn is_identifier(name: &str) -> bool {
 }
 
 /// Checks the variables of a policy, and declares them for its expressions.
-pub(super) fn variables(errors: &mut Errors, variables: &[Variable], options: &mut Options) {
+pub(super) fn validate_and_declare_variables(
+    errors: &mut Errors,
+    variables: &[Variable],
+    options: &mut Options,
+) {
     let path = SPEC.child("variables");
     for (index, variable) in variables.iter().enumerate() {
         let path = path.index(index);
         if variable.name.is_empty() {
             errors.required(&path.child("name"), "name is not specified");
-        } else if !is_identifier(&variable.name) {
+        } else if !is_cel_identifier(&variable.name) {
             errors.invalid(
                 &path.child("name"),
                 variable.name.as_str(),
@@ -171,7 +201,7 @@ pub(super) fn variables(errors: &mut Errors, variables: &[Variable], options: &m
 }
 
 /// Checks match conditions. Those of policies with parameters may read them.
-pub(super) fn match_conditions(
+pub(super) fn validate_match_conditions(
     errors: &mut Errors,
     conditions: &[MatchCondition],
     has_params: bool,
@@ -186,7 +216,7 @@ pub(super) fn match_conditions(
         if condition.expression.trim().is_empty() {
             errors.required(&path.child("expression"), "");
         } else {
-            expression(errors, &env, &condition.expression, &[Type::Bool], &path);
+            validate_cel_expression(errors, &env, &condition.expression, &[Type::Bool], &path);
         }
         errors.required_format(&path.child("name"), &condition.name, names::qualified_name);
         if !condition.name.is_empty() && !listed.insert(&condition.name) {

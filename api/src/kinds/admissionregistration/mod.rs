@@ -18,7 +18,7 @@ const META: MetaRules = MetaRules::cluster(names::subdomain_name);
 const ADMISSION: Resource = Resource { group: "admissionregistration.k8s.io", ..Resource::BASE };
 
 /// The view of a `v1beta1` kind as `v1`, which Kubernetes 1.36 adds with the same fields.
-const fn promoted(plural: &'static str) -> Legacy {
+const fn v1_view_of_v1beta1(plural: &'static str) -> Legacy {
     Legacy {
         current: (ADMISSION.group, "v1beta1", plural),
         own_type: false,
@@ -35,12 +35,12 @@ pub(crate) const ENTRIES: &[Resource] = &[
     mutating_admission_policy_binding::ENTRY,
     Resource {
         version: "v1",
-        legacy: Some(&promoted(mutating_admission_policy::ENTRY.plural)),
+        legacy: Some(&v1_view_of_v1beta1(mutating_admission_policy::ENTRY.plural)),
         ..mutating_admission_policy::ENTRY
     },
     Resource {
         version: "v1",
-        legacy: Some(&promoted(mutating_admission_policy_binding::ENTRY.plural)),
+        legacy: Some(&v1_view_of_v1beta1(mutating_admission_policy_binding::ENTRY.plural)),
         ..mutating_admission_policy_binding::ENTRY
     },
     mutating_webhook_configuration::ENTRY,

@@ -11,7 +11,8 @@ use crate::expressions::admission;
 use crate::expressions::admission::Options;
 use crate::field::{Errors, Path, SPEC, fill, json, list, or_default, text};
 use crate::kinds::admissionregistration::matching::{
-    default_match_resources, expression, match_conditions, mutated_resources, param_kind, variables,
+    default_match_resources, validate_and_declare_variables, validate_cel_expression,
+    validate_match_conditions, validate_mutating_match_resources, validate_param_kind,
 };
 use crate::validation::MetaRules;
 
@@ -23,7 +24,7 @@ pub(crate) const ENTRY: Resource = Resource {
     categories: &["api-extensions"],
     namespaced: false,
     behaviour: &Typed::<MutatingAdmissionPolicy> {
-        default: Some(default),
+        default: Some(set_defaults),
         rules: Rules::GENERATION,
         ..Typed::validated()
     },
@@ -31,17 +32,17 @@ pub(crate) const ENTRY: Resource = Resource {
 };
 
 /// A part of a `v1beta1` object as the same part of `v1`, which has the same fields.
-pub(super) fn as_v1<T: DeserializeOwned + Default>(part: &impl Serialize) -> T {
+pub(super) fn convert_via_json<T: DeserializeOwned + Default>(part: &impl Serialize) -> T {
     skiff_codec::decode(&json(part)).unwrap_or_default()
 }
 
-fn default(policy: &mut MutatingAdmissionPolicy) {
+fn set_defaults(policy: &mut MutatingAdmissionPolicy) {
     if let Some(spec) = &mut policy.spec {
         fill(&mut spec.failure_policy, "Fail".to_owned());
         if let Some(constraints) = &mut spec.match_constraints {
-            let mut filled = as_v1(constraints);
+            let mut filled = convert_via_json(constraints);
             default_match_resources(&mut filled);
-            *constraints = as_v1(&filled);
+            *constraints = convert_via_json(&filled);
         }
     }
 }
@@ -57,60 +58,66 @@ impl Validate for MutatingAdmissionPolicy {
         let path = SPEC.child("reinvocationPolicy");
         errors.required_one_of(&path, reinvocation, &["IfNeeded", "Never"]);
         if let Some(kind) = &spec.param_kind {
-            param_kind(errors, &as_v1(kind));
+            validate_param_kind(errors, &convert_via_json(kind));
         }
         match &spec.match_constraints {
             None => errors.required(&SPEC.child("matchConstraints"), ""),
             Some(constraints) => {
                 let path = SPEC.child("matchConstraints");
-                mutated_resources(errors, &as_v1(constraints), &path);
+                validate_mutating_match_resources(errors, &convert_via_json(constraints), &path);
                 if list(&constraints.resource_rules).is_empty() {
                     errors.required(&path.child("resourceRules"), "");
                 }
             }
         }
         let params = spec.param_kind.is_some();
-        let conditions: Vec<_> = as_v1(&list(&spec.match_conditions));
-        match_conditions(errors, &conditions, params, &SPEC.child("matchConditions"));
+        let conditions: Vec<_> = convert_via_json(&list(&spec.match_conditions));
+        validate_match_conditions(errors, &conditions, params, &SPEC.child("matchConditions"));
         let mut options =
             Options { params, authorizer: true, messages: true, ..Options::default() };
-        let declared: Vec<_> = as_v1(&list(&spec.variables));
-        variables(errors, &declared, &mut options);
+        let declared: Vec<_> = convert_via_json(&list(&spec.variables));
+        validate_and_declare_variables(errors, &declared, &mut options);
         let env = admission::env(&options);
         let path = SPEC.child("mutations");
         if list(&spec.mutations).is_empty() {
             errors.required(&path, "mutations must contain at least one item");
         }
         for (index, mutation) in list(&spec.mutations).iter().enumerate() {
-            mutation_rules(errors, mutation, &env, &path.index(index));
+            validate_mutation(errors, mutation, &env, &path.index(index));
         }
     }
 }
 
-fn mutation_rules(errors: &mut Errors, mutation: &Mutation, env: &Env, path: &Path<'_>) {
+fn validate_mutation(errors: &mut Errors, mutation: &Mutation, env: &Env, path: &Path<'_>) {
     let patch_type = mutation.patch_type.as_str();
     let types = ["ApplyConfiguration", "JSONPatch"];
     errors.required_one_of(&path.child("patchType"), Some(patch_type), &types);
-    let applied = mutation.apply_configuration.as_ref().map(|it| text(&it.expression));
-    let patch = mutation.json_patch.as_ref().map(|it| text(&it.expression));
-    let object = Type::Message("Object".into());
-    let patches = Type::list(Type::Message("JSONPatch".into()));
-    for (field, source, own_type, ty) in
-        [("applyConfiguration", applied, types[0], object), ("jsonPatch", patch, types[1], patches)]
-    {
+    let apply_expression =
+        mutation.apply_configuration.as_ref().map(|config| text(&config.expression));
+    let patch_expression =
+        mutation.json_patch.as_ref().map(|json_patch| text(&json_patch.expression));
+    let object_type = Type::Message("Object".into());
+    let patch_list_type = Type::list(Type::Message("JSONPatch".into()));
+    for (field, source, field_patch_type, result_type) in [
+        ("applyConfiguration", apply_expression, types[0], object_type),
+        ("jsonPatch", patch_expression, types[1], patch_list_type),
+    ] {
         let path = path.child(field);
         match source {
-            None if patch_type == own_type => {
-                errors.required(&path, format!("must be specified when patchType is {own_type}"));
+            None if patch_type == field_patch_type => {
+                errors.required(
+                    &path,
+                    format!("must be specified when patchType is {field_patch_type}"),
+                );
             }
-            Some(_) if patch_type != own_type => {
+            Some(_) if patch_type != field_patch_type => {
                 let detail = format!("must not be specified when patchType is {patch_type}");
                 errors.invalid(&path, "", detail);
             }
             Some(source) if source.trim().is_empty() => {
                 errors.required(&path.child("expression"), "expression is not specified");
             }
-            Some(source) => expression(errors, env, source, &[ty], &path),
+            Some(source) => validate_cel_expression(errors, env, source, &[result_type], &path),
             None => {}
         }
     }
@@ -135,9 +142,9 @@ mod tests {
                     "expression": "Object{metadata: Object.metadata{labels: {'a': 'b'}}}",
                 }}],
             }}),
-            default,
+            default: set_defaults,
         };
-        kind.creates(&[
+        kind.assert_create_cases(&[
             ("/spec/mutations", json!([]), &["spec.mutations: Required"]),
             ("/spec/reinvocationPolicy", json!("x"), &["spec.reinvocationPolicy: NotSupported"]),
             (

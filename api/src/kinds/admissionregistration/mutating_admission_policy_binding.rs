@@ -3,11 +3,13 @@
 use k8s_openapi::api::admissionregistration::v1beta1::MutatingAdmissionPolicyBinding;
 
 use super::ADMISSION;
-use super::mutating_admission_policy::as_v1;
-use super::validating_admission_policy_binding::param_ref;
+use super::mutating_admission_policy::convert_via_json;
+use super::validating_admission_policy_binding::validate_param_ref;
 use crate::catalogue::{Resource, Rules, Typed, Validate};
 use crate::field::{Errors, SPEC, or_default, text};
-use crate::kinds::admissionregistration::matching::{default_match_resources, mutated_resources};
+use crate::kinds::admissionregistration::matching::{
+    default_match_resources, validate_mutating_match_resources,
+};
 use crate::validation::{MetaRules, names};
 
 pub(crate) const ENTRY: Resource = Resource {
@@ -18,18 +20,18 @@ pub(crate) const ENTRY: Resource = Resource {
     categories: &["api-extensions"],
     namespaced: false,
     behaviour: &Typed::<MutatingAdmissionPolicyBinding> {
-        default: Some(default),
+        default: Some(set_defaults),
         rules: Rules::GENERATION,
         ..Typed::validated()
     },
     ..ADMISSION
 };
 
-fn default(binding: &mut MutatingAdmissionPolicyBinding) {
+fn set_defaults(binding: &mut MutatingAdmissionPolicyBinding) {
     if let Some(resources) = binding.spec.as_mut().and_then(|spec| spec.match_resources.as_mut()) {
-        let mut filled = as_v1(resources);
+        let mut filled = convert_via_json(resources);
         default_match_resources(&mut filled);
-        *resources = as_v1(&filled);
+        *resources = convert_via_json(&filled);
     }
 }
 
@@ -42,10 +44,14 @@ impl Validate for MutatingAdmissionPolicyBinding {
         let path = SPEC.child("policyName");
         errors.required_format(&path, name, names::dns1123_subdomain);
         if let Some(parameters) = &spec.param_ref {
-            param_ref(errors, &as_v1(parameters), &SPEC.child("paramRef"));
+            validate_param_ref(errors, &convert_via_json(parameters), &SPEC.child("paramRef"));
         }
         if let Some(resources) = &spec.match_resources {
-            mutated_resources(errors, &as_v1(resources), &SPEC.child("matchResources"));
+            validate_mutating_match_resources(
+                errors,
+                &convert_via_json(resources),
+                &SPEC.child("matchResources"),
+            );
         }
     }
 }

@@ -13,11 +13,12 @@ use crate::expressions::admission::Options;
 use crate::expressions::{self, admission};
 use crate::field::{Errors, SPEC, STATUS, fill, list, or_default, text};
 use crate::kinds::admissionregistration::matching::{
-    default_match_resources, expression, match_conditions, match_resources, param_kind, variables,
+    default_match_resources, validate_and_declare_variables, validate_cel_expression,
+    validate_match_conditions, validate_match_resources, validate_param_kind,
 };
 use crate::table::{self, AGE, Column, NAME, Printer, UNSET};
 use crate::untyped::items;
-use crate::validation::lists::{distinct, each};
+use crate::validation::lists::{reject_duplicate_keys, validate_each};
 use crate::validation::meta::label_key;
 use crate::validation::{MetaRules, condition};
 
@@ -29,7 +30,7 @@ pub(crate) const ENTRY: Resource = Resource {
     namespaced: false,
     subresources: &[status("ValidatingAdmissionPolicy", "admissionregistration.k8s.io", "v1")],
     behaviour: &Typed::<ValidatingAdmissionPolicy> {
-        default: Some(default),
+        default: Some(set_defaults),
         rules: Rules::FULL,
         printer: &PRINTER,
         ..Typed::validated()
@@ -37,7 +38,7 @@ pub(crate) const ENTRY: Resource = Resource {
     ..ADMISSION
 };
 
-fn default(policy: &mut ValidatingAdmissionPolicy) {
+fn set_defaults(policy: &mut ValidatingAdmissionPolicy) {
     if let Some(spec) = &mut policy.spec {
         fill(&mut spec.failure_policy, "Fail".to_owned());
         if let Some(constraints) = &mut spec.match_constraints {
@@ -54,13 +55,13 @@ impl Validate for ValidatingAdmissionPolicy {
         let failure = spec.failure_policy.as_deref();
         errors.one_of(&SPEC.child("failurePolicy"), failure, &["Fail", "Ignore"]);
         if let Some(kind) = &spec.param_kind {
-            param_kind(errors, kind);
+            validate_param_kind(errors, kind);
         }
         match &spec.match_constraints {
             None => errors.required(&SPEC.child("matchConstraints"), ""),
             Some(constraints) => {
                 let path = SPEC.child("matchConstraints");
-                match_resources(errors, constraints, &path);
+                validate_match_resources(errors, constraints, &path);
                 if list(&constraints.resource_rules).is_empty() {
                     errors.required(&path.child("resourceRules"), "");
                 }
@@ -68,11 +69,11 @@ impl Validate for ValidatingAdmissionPolicy {
         }
         let params = spec.param_kind.is_some();
         let path = SPEC.child("matchConditions");
-        match_conditions(errors, list(&spec.match_conditions), params, &path);
+        validate_match_conditions(errors, list(&spec.match_conditions), params, &path);
         let mut options = Options { params, authorizer: true, ..Options::default() };
-        variables(errors, list(&spec.variables), &mut options);
+        validate_and_declare_variables(errors, list(&spec.variables), &mut options);
         let env = admission::env(&options);
-        let messages = admission::env(&Options { authorizer: false, ..options });
+        let message_env = admission::env(&Options { authorizer: false, ..options });
         let validations = list(&spec.validations);
         let annotations = list(&spec.audit_annotations);
         if validations.is_empty() && annotations.is_empty() {
@@ -86,11 +87,11 @@ impl Validate for ValidatingAdmissionPolicy {
             if validation.expression.trim().is_empty() {
                 errors.required(&path.child("expression"), "expression is not specified");
             } else {
-                expression(errors, &env, &validation.expression, &[Type::Bool], &path);
+                validate_cel_expression(errors, &env, &validation.expression, &[Type::Bool], &path);
             }
             let source = text(&validation.message_expression);
             if !source.trim().is_empty()
-                && let Err(err) = expressions::compile(&messages, source, &[Type::Text])
+                && let Err(err) = expressions::compile(&message_env, source, &[Type::Text])
             {
                 errors.invalid(&path.child("messageExpression"), source, err);
             }
@@ -115,7 +116,7 @@ impl Validate for ValidatingAdmissionPolicy {
                 &["Forbidden", "Invalid", "RequestEntityTooLarge"],
             );
         }
-        audit_annotations(errors, annotations, text(&policy.metadata.name), &env);
+        validate_audit_annotations(errors, annotations, text(&policy.metadata.name), &env);
     }
 
     fn validate_update(errors: &mut Errors, new: &Self, _: &Self, part: Part) {
@@ -123,17 +124,26 @@ impl Validate for ValidatingAdmissionPolicy {
             return Self::validate(errors, new);
         }
         let status = or_default(&new.status);
-        condition::conditions(errors, list(&status.conditions), &STATUS.child("conditions"));
-        let checked = or_default(&status.type_checking);
+        condition::validate_standard_conditions(
+            errors,
+            list(&status.conditions),
+            &STATUS.child("conditions"),
+        );
+        let type_checking = or_default(&status.type_checking);
         let path = STATUS.child("typeChecking.expressionWarnings");
-        each(errors, list(&checked.expression_warnings), &path, |errors, it, path| {
-            errors.non_empty(&it.warning, &path.child("warning"));
-            errors.non_empty(it.field_ref.trim(), &path.child("fieldRef"));
-        });
+        validate_each(
+            errors,
+            list(&type_checking.expression_warnings),
+            &path,
+            |errors, warning, path| {
+                errors.non_empty(&warning.warning, &path.child("warning"));
+                errors.non_empty(warning.field_ref.trim(), &path.child("fieldRef"));
+            },
+        );
     }
 }
 
-fn audit_annotations(
+fn validate_audit_annotations(
     errors: &mut Errors,
     annotations: &[AuditAnnotation],
     policy: &str,
@@ -144,8 +154,13 @@ fn audit_annotations(
     if annotations.len() > 20 {
         errors.invalid(&path, annotations.len(), "must not have more than 20 auditAnnotations");
     }
-    distinct(errors, annotations.iter().map(|it| &it.key), &path, Some("key"));
-    each(errors, annotations, &path, |errors, annotation, path| {
+    reject_duplicate_keys(
+        errors,
+        annotations.iter().map(|annotation| &annotation.key),
+        &path,
+        Some("key"),
+    );
+    validate_each(errors, annotations, &path, |errors, annotation, path| {
         label_key(errors, &format!("{policy}/{}", annotation.key), &path.child("key"));
         let source = annotation.value_expression.trim();
         let path = path.child("valueExpression");
@@ -169,7 +184,7 @@ static PRINTER: Printer = Printer {
     row: |object, now| {
         let kind = match &object["spec"]["paramKind"] {
             Value::Null => UNSET.to_owned(),
-            kind => table::pair(kind, "apiVersion", "kind"),
+            kind => table::join_fields_with_slash(kind, "apiVersion", "kind"),
         };
         vec![
             table::name(object),
@@ -196,10 +211,10 @@ mod tests {
                 ]},
                 "validations": [{"expression": "true"}],
             }}),
-            default,
+            default: set_defaults,
         };
         let both = "validations or auditAnnotations must contain at least one item";
-        kind.creates(&[
+        kind.assert_create_cases(&[
             ("/spec/matchConstraints", json!(null), &["spec.matchConstraints: Required"]),
             (
                 "/spec/matchConstraints/resourceRules",
@@ -222,6 +237,6 @@ mod tests {
             ("/spec/paramKind", json!({"kind": "K"}), &["spec.paramKind.apiVersion: Required"]),
         ]);
         // An update of the status does not validate the spec.
-        kind.updates(Part::Status, &[("/spec/validations", json!([]), &[])]);
+        kind.assert_update_cases(Part::Status, &[("/spec/validations", json!([]), &[])]);
     }
 }

@@ -8,7 +8,9 @@ use serde_json::Value;
 use super::ADMISSION;
 use crate::catalogue::{Resource, Rules, Typed, Validate};
 use crate::field::{Errors, Path, SPEC, json, list, or_default, text};
-use crate::kinds::admissionregistration::matching::{default_match_resources, match_resources};
+use crate::kinds::admissionregistration::matching::{
+    default_match_resources, validate_match_resources,
+};
 use crate::table::{self, AGE, Column, NAME, Printer, UNSET};
 use crate::validation::meta::label_selector;
 use crate::validation::{MetaRules, names};
@@ -20,7 +22,7 @@ pub(crate) const ENTRY: Resource = Resource {
     categories: &["api-extensions"],
     namespaced: false,
     behaviour: &Typed::<ValidatingAdmissionPolicyBinding> {
-        default: Some(default),
+        default: Some(set_defaults),
         rules: Rules::GENERATION,
         printer: &PRINTER,
         ..Typed::validated()
@@ -28,7 +30,7 @@ pub(crate) const ENTRY: Resource = Resource {
     ..ADMISSION
 };
 
-fn default(binding: &mut ValidatingAdmissionPolicyBinding) {
+fn set_defaults(binding: &mut ValidatingAdmissionPolicyBinding) {
     if let Some(resources) = binding.spec.as_mut().and_then(|spec| spec.match_resources.as_mut()) {
         default_match_resources(resources);
     }
@@ -43,10 +45,10 @@ impl Validate for ValidatingAdmissionPolicyBinding {
         let path = SPEC.child("policyName");
         errors.required_format(&path, name, names::dns1123_subdomain);
         if let Some(parameters) = &spec.param_ref {
-            param_ref(errors, parameters, &SPEC.child("paramRef"));
+            validate_param_ref(errors, parameters, &SPEC.child("paramRef"));
         }
         if let Some(resources) = &spec.match_resources {
-            match_resources(errors, resources, &SPEC.child("matchResources"));
+            validate_match_resources(errors, resources, &SPEC.child("matchResources"));
         }
         let actions = list(&spec.validation_actions);
         let path = SPEC.child("validationActions");
@@ -60,8 +62,8 @@ impl Validate for ValidatingAdmissionPolicyBinding {
                 errors.duplicate(&path.index(index), action.as_str());
             }
         }
-        let has = |name: &str| actions.iter().any(|action| action == name);
-        if has("Deny") && has("Warn") {
+        let has_action = |name: &str| actions.iter().any(|action| action == name);
+        if has_action("Deny") && has_action("Warn") {
             let detail = "must not contain both Deny and Warn (repeating the same validation failure \
                       information in the API response and headers serves no purpose)";
             errors.invalid(&path, json(actions), detail);
@@ -69,7 +71,7 @@ impl Validate for ValidatingAdmissionPolicyBinding {
     }
 }
 
-pub(super) fn param_ref(errors: &mut Errors, parameters: &ParamRef, path: &Path<'_>) {
+pub(super) fn validate_param_ref(errors: &mut Errors, parameters: &ParamRef, path: &Path<'_>) {
     match (text(&parameters.name), &parameters.selector) {
         ("", None) => {
             errors.required(path, "one of name or selector must be specified");
@@ -98,13 +100,9 @@ static PRINTER: Printer = Printer {
         let parameters = match &object["spec"]["paramRef"] {
             Value::Null => UNSET.to_owned(),
             reference => {
-                match (
-                    table::text_or(&reference["namespace"], ""),
-                    table::text_or(&reference["name"], "*"),
-                ) {
-                    ("", name) => name.to_owned(),
-                    (namespace, name) => format!("{namespace}/{name}"),
-                }
+                let namespace = table::text_or(&reference["namespace"], "");
+                let name = table::text_or(&reference["name"], "*");
+                if namespace.is_empty() { name.to_owned() } else { format!("{namespace}/{name}") }
             }
         };
         vec![
@@ -127,9 +125,9 @@ mod tests {
     fn validation() {
         let kind = Kind::<ValidatingAdmissionPolicyBinding> {
             minimal: json!({"metadata": {"name": "b"}, "spec": {"policyName": "p", "validationActions": ["Deny"]}}),
-            default,
+            default: set_defaults,
         };
-        kind.creates(&[
+        kind.assert_create_cases(&[
             ("/spec/policyName", json!(""), &["spec.policyName: Required"]),
             ("/spec/validationActions", json!([]), &["spec.validationActions: Required"]),
             ("/spec/validationActions", json!(["Deny", "Audit"]), &[]),

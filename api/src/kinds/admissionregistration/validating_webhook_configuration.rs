@@ -4,7 +4,8 @@ use k8s_openapi::api::admissionregistration::v1::ValidatingWebhookConfiguration;
 
 use super::ADMISSION;
 use super::webhook::{
-    NO_EFFECTS, PRINTER, allowed_effects, default_validating, validating_webhooks,
+    NO_SIDE_EFFECTS, PRINTER, allowed_side_effects_on_update, check_validating_webhooks,
+    set_validating_webhook_defaults,
 };
 use crate::catalogue::{Part, Resource, Rules, Typed, Validate};
 use crate::field::{Errors, list};
@@ -17,7 +18,7 @@ pub(crate) const ENTRY: Resource = Resource {
     categories: &["api-extensions"],
     namespaced: false,
     behaviour: &Typed::<ValidatingWebhookConfiguration> {
-        default: Some(default_validating),
+        default: Some(set_validating_webhook_defaults),
         rules: Rules::GENERATION,
         printer: &PRINTER,
         ..Typed::validated()
@@ -29,13 +30,13 @@ impl Validate for ValidatingWebhookConfiguration {
     const META: MetaRules = super::META;
 
     fn validate(errors: &mut Errors, configuration: &Self) {
-        validating_webhooks(errors, configuration, NO_EFFECTS);
+        check_validating_webhooks(errors, configuration, NO_SIDE_EFFECTS);
     }
 
     fn validate_update(errors: &mut Errors, new: &Self, old: &Self, _: Part) {
         let old_effects = list(&old.webhooks).iter().map(|hook| hook.side_effects.as_str());
-        let effects = allowed_effects(old_effects);
-        validating_webhooks(errors, new, effects);
+        let effects = allowed_side_effects_on_update(old_effects);
+        check_validating_webhooks(errors, new, effects);
     }
 }
 
@@ -56,10 +57,10 @@ mod tests {
                 "admissionReviewVersions": ["v1"],
                 "rules": [{"operations": ["CREATE"], "apiGroups": [""], "apiVersions": ["v1"], "resources": ["pods"]}],
             }]}),
-            default: default_validating,
+            default: set_validating_webhook_defaults,
         };
         let url = |url: &str| json!({"url": url});
-        kind.creates(&[
+        kind.assert_create_cases(&[
             ("/webhooks/0/name", json!("short"), &["webhooks[0].name: Invalid: should be a domain with at least three segments"]),
             ("/webhooks/0/sideEffects", json!("Some"), &["webhooks[0].sideEffects: NotSupported"]),
             ("/webhooks/0/timeoutSeconds", json!(31), &["webhooks[0].timeoutSeconds: Invalid: the timeout value must be between 1 and 30 seconds"]),
@@ -77,7 +78,7 @@ mod tests {
             ("/webhooks/0/rules/0/resources", json!([]), &["webhooks[0].rules[0].resources: Required"]),
             ("/webhooks/0/matchConditions", json!([{"name": "a", "expression": ""}]), &["webhooks[0].matchConditions[0].expression: Required"]),
         ]);
-        kind.updates(
+        kind.assert_update_cases(
             Part::Main,
             &[(
                 "/webhooks/0/failurePolicy",

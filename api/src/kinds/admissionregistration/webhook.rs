@@ -9,23 +9,23 @@ use k8s_openapi::api::admissionregistration::v1::{
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 
-use super::mutating_admission_policy::as_v1;
+use super::mutating_admission_policy::convert_via_json;
 use crate::field::{Errors, Path, fill, list};
-use crate::kinds::admissionregistration::matching::{match_conditions, rule};
+use crate::kinds::admissionregistration::matching::{validate_match_conditions, validate_rule};
 use crate::table::{self, AGE, Column, NAME, Printer};
 use crate::untyped::items;
-use crate::validation::lists::each;
+use crate::validation::lists::validate_each;
 use crate::validation::meta::label_selector;
 use crate::validation::names;
-use crate::validation::webhook::{client_config, review_versions};
+use crate::validation::webhook::{validate_review_versions, validate_webhook_client_config};
 
 const WEBHOOKS: Path<'static> = Path::root("webhooks");
 
 /// Allowed side effects of a new webhook. A webhook that was created through an
 /// old API version may keep others.
-pub(super) const NO_EFFECTS: &[&str] = &["None", "NoneOnDryRun"];
+pub(super) const NO_SIDE_EFFECTS: &[&str] = &["None", "NoneOnDryRun"];
 
-const ANY_EFFECTS: &[&str] = &["None", "NoneOnDryRun", "Some", "Unknown"];
+const ANY_SIDE_EFFECTS: &[&str] = &["None", "NoneOnDryRun", "Some", "Unknown"];
 
 /// Fills in the fields of both webhook types. A macro, since the types share
 /// field names but no trait.
@@ -36,26 +36,29 @@ macro_rules! default_webhook {
         fill(&mut $webhook.namespace_selector, Default::default());
         fill(&mut $webhook.object_selector, Default::default());
         fill(&mut $webhook.timeout_seconds, 10);
-        client_and_rules(&mut $webhook.client_config, &mut $webhook.rules);
+        set_client_and_rule_defaults(&mut $webhook.client_config, &mut $webhook.rules);
     };
 }
 
 /// Fills in a ValidatingWebhookConfiguration.
-pub(super) fn default_validating(configuration: &mut ValidatingWebhookConfiguration) {
+pub(super) fn set_validating_webhook_defaults(configuration: &mut ValidatingWebhookConfiguration) {
     for webhook in configuration.webhooks.iter_mut().flatten() {
         default_webhook!(webhook);
     }
 }
 
 /// Fills in a MutatingWebhookConfiguration.
-pub(super) fn default_mutating(configuration: &mut MutatingWebhookConfiguration) {
+pub(super) fn set_mutating_webhook_defaults(configuration: &mut MutatingWebhookConfiguration) {
     for webhook in configuration.webhooks.iter_mut().flatten() {
         default_webhook!(webhook);
         fill(&mut webhook.reinvocation_policy, "Never".to_owned());
     }
 }
 
-fn client_and_rules(client: &mut WebhookClientConfig, rules: &mut Option<Vec<RuleWithOperations>>) {
+fn set_client_and_rule_defaults(
+    client: &mut WebhookClientConfig,
+    rules: &mut Option<Vec<RuleWithOperations>>,
+) {
     if let Some(service) = &mut client.service {
         fill(&mut service.port, 443);
     }
@@ -65,7 +68,7 @@ fn client_and_rules(client: &mut WebhookClientConfig, rules: &mut Option<Vec<Rul
 }
 
 /// Common fields of both webhook types.
-struct Webhook<'a> {
+struct CommonWebhookFields<'a> {
     name: &'a str,
     client: &'a WebhookClientConfig,
     side_effects: &'a str,
@@ -82,7 +85,7 @@ struct Webhook<'a> {
 /// Converts either webhook type to [`Webhook`].
 macro_rules! shared {
     ($hook:expr) => {
-        Webhook {
+        CommonWebhookFields {
             name: &$hook.name,
             client: &$hook.client_config,
             side_effects: &$hook.side_effects,
@@ -91,31 +94,35 @@ macro_rules! shared {
             match_policy: $hook.match_policy.as_deref(),
             timeout: $hook.timeout_seconds,
             conditions: list(&$hook.match_conditions),
-            rules: as_v1(&list(&$hook.rules)),
+            rules: convert_via_json(&list(&$hook.rules)),
             namespaces: $hook.namespace_selector.as_ref(),
             objects: $hook.object_selector.as_ref(),
         }
     };
 }
 
-pub(super) fn allowed_effects<'a>(
+pub(super) fn allowed_side_effects_on_update<'a>(
     mut old: impl Iterator<Item = &'a str>,
 ) -> &'static [&'static str] {
-    if old.all(|effects| NO_EFFECTS.contains(&effects)) { NO_EFFECTS } else { ANY_EFFECTS }
+    if old.all(|effects| NO_SIDE_EFFECTS.contains(&effects)) {
+        NO_SIDE_EFFECTS
+    } else {
+        ANY_SIDE_EFFECTS
+    }
 }
 
-pub(super) fn validating_webhooks(
+pub(super) fn check_validating_webhooks(
     errors: &mut Errors,
     configuration: &ValidatingWebhookConfiguration,
     effects: &[&str],
 ) {
     let mut seen = HashSet::new();
     for (index, hook) in list(&configuration.webhooks).iter().enumerate() {
-        webhook(errors, &shared!(hook), &mut seen, &WEBHOOKS.index(index), effects);
+        validate_webhook(errors, &shared!(hook), &mut seen, &WEBHOOKS.index(index), effects);
     }
 }
 
-pub(super) fn mutating_webhooks(
+pub(super) fn check_mutating_webhooks(
     errors: &mut Errors,
     configuration: &MutatingWebhookConfiguration,
     effects: &[&str],
@@ -125,35 +132,35 @@ pub(super) fn mutating_webhooks(
         let path = WEBHOOKS.index(index);
         let policy = hook.reinvocation_policy.as_deref();
         errors.one_of(&path.child("reinvocationPolicy"), policy, &["IfNeeded", "Never"]);
-        webhook(errors, &shared!(hook), &mut seen, &path, effects);
+        validate_webhook(errors, &shared!(hook), &mut seen, &path, effects);
     }
 }
 
-fn webhook<'a>(
+fn validate_webhook<'a>(
     errors: &mut Errors,
-    hook: &Webhook<'a>,
-    seen: &mut HashSet<&'a str>,
+    hook: &CommonWebhookFields<'a>,
+    seen_names: &mut HashSet<&'a str>,
     path: &Path<'_>,
     allowed_effects: &[&str],
 ) {
-    let name = path.child("name");
+    let name_path = path.child("name");
     if hook.name.is_empty() {
-        errors.required(&name, "");
+        errors.required(&name_path, "");
     } else {
-        errors.format(&name, hook.name, names::dns1123_subdomain);
+        errors.format(&name_path, hook.name, names::dns1123_subdomain);
         if hook.name.split('.').count() < 3 {
             let detail = "should be a domain with at least three segments separated by dots";
-            errors.invalid(&name, hook.name, detail);
+            errors.invalid(&name_path, hook.name, detail);
         }
-        if !seen.insert(hook.name) {
-            errors.duplicate(&name, hook.name);
+        if !seen_names.insert(hook.name) {
+            errors.duplicate(&name_path, hook.name);
         }
     }
-    review_versions(errors, hook.review_versions, &path.child("admissionReviewVersions"));
+    validate_review_versions(errors, hook.review_versions, &path.child("admissionReviewVersions"));
     label_selector(errors, hook.namespaces, &path.child("namespaceSelector"));
     label_selector(errors, hook.objects, &path.child("objectSelector"));
-    let effects = path.child("sideEffects");
-    errors.required_one_of(&effects, Some(hook.side_effects), allowed_effects);
+    let effects_path = path.child("sideEffects");
+    errors.required_one_of(&effects_path, Some(hook.side_effects), allowed_effects);
     errors.one_of(&path.child("failurePolicy"), hook.failure_policy, &["Fail", "Ignore"]);
     errors.one_of(&path.child("matchPolicy"), hook.match_policy, &["Equivalent", "Exact"]);
     if let Some(seconds) = hook.timeout
@@ -162,9 +169,9 @@ fn webhook<'a>(
         let detail = "the timeout value must be between 1 and 30 seconds";
         errors.invalid(&path.child("timeoutSeconds"), seconds, detail);
     }
-    client_config(errors, hook.client, &path.child("clientConfig"));
-    each(errors, &hook.rules, &path.child("rules"), rule);
-    match_conditions(errors, hook.conditions, false, &path.child("matchConditions"));
+    validate_webhook_client_config(errors, hook.client, &path.child("clientConfig"));
+    validate_each(errors, &hook.rules, &path.child("rules"), validate_rule);
+    validate_match_conditions(errors, hook.conditions, false, &path.child("matchConditions"));
 }
 
 pub(super) static PRINTER: Printer = Printer {

@@ -6,7 +6,7 @@ use skiff_codec::decode;
 
 use crate::field::{Errors, SPEC};
 use crate::untyped::text;
-use crate::validation::webhook::{client_config, review_versions};
+use crate::validation::webhook::{validate_review_versions, validate_webhook_client_config};
 
 /// Checks `spec.conversion`. The API server reads the `caBundle`.
 pub(super) fn validate(errors: &mut Errors, spec: &Value) {
@@ -22,9 +22,10 @@ pub(super) fn validate(errors: &mut Errors, spec: &Value) {
     let client_path = path.child("webhookClientConfig");
     let versions_path = path.child("conversionReviewVersions");
     if strategy != "Webhook" {
-        for (path, is_set) in
-            [(client_path, client(spec).is_some()), (versions_path, !versions.is_empty())]
-        {
+        for (path, is_set) in [
+            (client_path, webhook_client_config(spec).is_some()),
+            (versions_path, !versions.is_empty()),
+        ] {
             if is_set {
                 errors.forbidden(&path, "should not be set when strategy is not set to Webhook");
             }
@@ -32,17 +33,17 @@ pub(super) fn validate(errors: &mut Errors, spec: &Value) {
         return;
     }
     if spec["preserveUnknownFields"] == true {
-        let why = "must be None if spec.preserveUnknownFields is true";
-        errors.invalid(&path.child("strategy"), strategy, why);
+        let detail = "must be None if spec.preserveUnknownFields is true";
+        errors.invalid(&path.child("strategy"), strategy, detail);
     }
-    match client(spec) {
+    match webhook_client_config(spec) {
         None => errors.required(&client_path, "required when strategy is set to Webhook"),
-        Some(client) => client_config(errors, &client, &client_path),
+        Some(client) => validate_webhook_client_config(errors, &client, &client_path),
     }
 
-    review_versions(errors, &versions, &versions_path);
+    validate_review_versions(errors, &versions, &versions_path);
 }
 
-fn client(spec: &Value) -> Option<WebhookClientConfig> {
+fn webhook_client_config(spec: &Value) -> Option<WebhookClientConfig> {
     decode(&spec["conversion"]["webhook"]["clientConfig"]).ok()
 }

@@ -28,15 +28,15 @@ pub(super) const ENTRY: Resource = Resource {
     categories: &["api-extensions"],
     namespaced: false,
     needs_version: true,
-    warn: Some(warnings::definition),
+    warn: Some(warnings::custom_resource_definition),
     subresources: &[status("CustomResourceDefinition", GROUP, "v1")],
-    behaviour: &Definitions,
+    behaviour: &CrdBehaviour,
     ..Resource::BASE
 };
 
-struct Definitions;
+struct CrdBehaviour;
 
-impl Behaviour for Definitions {
+impl Behaviour for CrdBehaviour {
     fn normalize(&self, object: &mut Value) -> Result<Vec<String>, String> {
         let Some(shape) = self.shape() else { return Ok(Vec::new()) };
         shape::repair(object, shape::Shape::Struct(shape));
@@ -44,12 +44,12 @@ impl Behaviour for Definitions {
     }
 
     fn default(&self, object: &mut Value) {
-        default(object);
+        set_defaults(object);
     }
 
     fn prepare_create(&self, object: &mut Value) {
         prepare::create(object, &Rules::FULL);
-        let storage = storage_version(object);
+        let storage = storage_version_as_list(object);
         object.put(&["status"], json!({"storedVersions": storage}));
     }
 
@@ -58,7 +58,7 @@ impl Behaviour for Definitions {
         if part != Part::Main {
             return;
         }
-        let storage = storage_version(object);
+        let storage = storage_version_as_list(object);
         let stored = object.place(&["status", "storedVersions"]);
         if !stored.is_array() {
             *stored = json!([]);
@@ -87,11 +87,11 @@ impl Behaviour for Definitions {
     }
 
     fn validate_create(&self, object: &Value) -> Vec<FieldError> {
-        validate::create(object)
+        validate::errors_on_create(object)
     }
 
     fn validate_update(&self, object: &Value, old: &Value, part: Part) -> Vec<FieldError> {
-        validate::update(object, old, part)
+        validate::errors_on_update(object, old, part)
     }
 
     fn columns(&self) -> Vec<Column> {
@@ -116,14 +116,14 @@ impl Behaviour for Definitions {
 }
 
 /// The name of the storage version, if there is one.
-fn storage_version(object: &Value) -> Vec<String> {
+fn storage_version_as_list(object: &Value) -> Vec<String> {
     let versions = object.pointer("/spec/versions").and_then(Value::as_array);
     let storage = versions.into_iter().flatten().find(|version| version["storage"] == true);
     storage.and_then(|version| version["name"].as_str()).map(str::to_owned).into_iter().collect()
 }
 
-fn default(object: &mut Value) {
-    let storage = storage_version(object);
+fn set_defaults(object: &mut Value) {
+    let storage = storage_version_as_list(object);
     let Some(spec) = object.get_mut("spec").and_then(Value::as_object_mut) else { return };
     if let Some(Value::Object(names)) = spec.get_mut("names") {
         let kind = names.get("kind").and_then(Value::as_str).unwrap_or_default().to_owned();
@@ -145,7 +145,7 @@ fn default(object: &mut Value) {
     }
     let conversion = spec.entry("conversion").or_insert_with(|| json!({"strategy": "None"}));
     if let Some(Value::Object(service)) = conversion.pointer_mut("/webhook/clientConfig/service") {
-        fill_port(service);
+        set_default_service_port(service);
     }
     let stored = object.pointer("/status/storedVersions").and_then(Value::as_array);
     if stored.is_none_or(Vec::is_empty) && !storage.is_empty() {
@@ -153,7 +153,7 @@ fn default(object: &mut Value) {
     }
 }
 
-fn fill_port(service: &mut Map<String, Value>) {
+fn set_default_service_port(service: &mut Map<String, Value>) {
     if service.get("port").is_none_or(Value::is_null) {
         service.insert("port".to_owned(), json!(443));
     }
@@ -163,5 +163,5 @@ fn fill_port(service: &mut Map<String, Value>) {
 fn drop_scalar_items(schema: &mut Value) {
     let Value::Object(schema) = schema else { return };
     schema.retain(|key, value| key != "items" || value.is_object() || value.is_array());
-    nested::each_child(schema, drop_scalar_items);
+    nested::for_each_child_schema(schema, drop_scalar_items);
 }

@@ -2,7 +2,7 @@ use serde_json::{Value, json};
 
 use crate::catalogue::{Part, find};
 
-fn widgets() -> Value {
+fn widgets_crd() -> Value {
     json!({
         "apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition",
         "metadata": {"name": "widgets.a.example", "uid": "u", "creationTimestamp": "2026-01-01T00:00:00Z"},
@@ -17,7 +17,7 @@ fn widgets() -> Value {
 }
 
 /// The object after reading, defaults and preparation, and its unknown fields.
-fn read(mut object: Value) -> (Value, Vec<String>) {
+fn decode_and_prepare(mut object: Value) -> (Value, Vec<String>) {
     let kind = find("apiextensions.k8s.io", "v1", "customresourcedefinitions").unwrap();
     let unknown = kind.decode(&mut object).unwrap();
     kind.behaviour.default(&mut object);
@@ -25,7 +25,7 @@ fn read(mut object: Value) -> (Value, Vec<String>) {
     (object, unknown)
 }
 
-fn found(object: &Value) -> Vec<String> {
+fn validation_errors(object: &Value) -> Vec<String> {
     let kind = find("apiextensions.k8s.io", "v1", "customresourcedefinitions").unwrap();
     let errors = kind.behaviour.validate_create(object);
     errors.into_iter().map(|error| format!("{}: {}", error.field, error.detail)).collect()
@@ -33,8 +33,8 @@ fn found(object: &Value) -> Vec<String> {
 
 #[test]
 fn definitions_get_names_and_a_stored_version() {
-    let (object, unknown) = read(widgets());
-    assert_eq!((found(&object), unknown), (Vec::<String>::new(), Vec::new()));
+    let (object, unknown) = decode_and_prepare(widgets_crd());
+    assert_eq!((validation_errors(&object), unknown), (Vec::<String>::new(), Vec::new()));
     assert_eq!(object["spec"]["names"]["singular"], "widget");
     assert_eq!(object["spec"]["names"]["listKind"], "WidgetList");
     assert_eq!(object["spec"]["conversion"], json!({"strategy": "None"}));
@@ -46,31 +46,31 @@ fn definitions_get_names_and_a_stored_version() {
 
 #[test]
 fn unknown_fields_are_found_in_all_parts_of_a_schema() {
-    let mut object = widgets();
+    let mut object = widgets_crd();
     let schema = &mut object["spec"]["versions"][0]["schema"]["openAPIV3Schema"];
     schema["properties"]["spec"]["properties"] = json!({
         "list": {"type": "array", "items": {"type": "string", "typo": 1}},
         "map": {"type": "object", "additionalProperties": {"type": "string", "typo": 1}},
         "any": {"type": "object", "additionalProperties": true},
     });
-    let (object, unknown) = read(object);
+    let (object, unknown) = decode_and_prepare(object);
     let prefix = "spec.versions[0].schema.openAPIV3Schema.properties.spec.properties";
     let expected =
         [format!("{prefix}.list.items.typo"), format!("{prefix}.map.additionalProperties.typo")];
     assert_eq!(unknown, expected);
-    assert_eq!(found(&object), Vec::<String>::new());
+    assert_eq!(validation_errors(&object), Vec::<String>::new());
 }
 
 #[test]
 fn broken_definitions_are_refused() {
-    let long = "spec.validation.openAPIV3Schema";
+    let schema_path = "spec.validation.openAPIV3Schema";
     #[rustfmt::skip]
     let cases = [
         ("/metadata/name", json!("x.a.example"), r#"metadata.name: must be spec.names.plural+"."+spec.group"#.to_owned()),
         ("/spec/scope", json!("World"), r#"spec.scope: supported values: "Cluster", "Namespaced""#.to_owned()),
         ("/spec/versions/0/storage", json!(false), "spec.versions: must have exactly one version marked as storage version".to_owned()),
-        ("/spec/versions/0/schema/openAPIV3Schema/type", json!(""), format!("{long}.type: must not be empty at the root")),
-        ("/spec/versions/0/schema/openAPIV3Schema/properties/spec/type", json!(""), format!("{long}.properties[spec].type: must not be empty for specified object fields")),
+        ("/spec/versions/0/schema/openAPIV3Schema/type", json!(""), format!("{schema_path}.type: must not be empty at the root")),
+        ("/spec/versions/0/schema/openAPIV3Schema/properties/spec/type", json!(""), format!("{schema_path}.properties[spec].type: must not be empty for specified object fields")),
         ("/spec/versions/0/schema", json!(null), "spec.versions[0].schema.openAPIV3Schema: schemas are required".to_owned()),
         ("/spec/names/listKind", json!("Widget"), "spec.names.listKind: kind and listKind may not be the same".to_owned()),
         ("/spec/conversion", json!({"strategy": "Webhook"}), "spec.conversion.webhookClientConfig: required when strategy is set to Webhook".to_owned()),
@@ -80,31 +80,38 @@ fn broken_definitions_are_refused() {
         ("/spec/preserveUnknownFields", json!(true), "spec.preserveUnknownFields: cannot set to true, set x-kubernetes-preserve-unknown-fields to true in spec.versions[*].schema instead".to_owned()),
     ];
     for (pointer, value, expected) in cases {
-        let mut object = widgets();
+        let mut object = widgets_crd();
         let (parent, name) = pointer.rsplit_once('/').unwrap();
         object.pointer_mut(parent).unwrap()[name] = value;
-        let (object, _) = read(object);
-        assert!(found(&object).contains(&expected), "{pointer}: {:?}", found(&object));
+        let (object, _) = decode_and_prepare(object);
+        assert!(
+            validation_errors(&object).contains(&expected),
+            "{pointer}: {:?}",
+            validation_errors(&object)
+        );
     }
 }
 
 #[test]
 fn kinds_of_kubernetes_need_an_approval() {
-    let mut object = widgets();
+    let mut object = widgets_crd();
     object["metadata"]["name"] = json!("widgets.x.k8s.io");
     object["spec"]["group"] = json!("x.k8s.io");
-    let (mut object, _) = read(object);
-    assert!(found(&object)[0].starts_with("metadata.annotations[api-approved.kubernetes.io]: "));
+    let (mut object, _) = decode_and_prepare(object);
+    assert!(
+        validation_errors(&object)[0]
+            .starts_with("metadata.annotations[api-approved.kubernetes.io]: ")
+    );
     for (annotation, errors) in [("unapproved, a test", 0), ("https://a.example", 0), ("yes", 1)] {
         object["metadata"]["annotations"] = json!({"api-approved.kubernetes.io": annotation});
-        assert_eq!(found(&object).len(), errors, "{annotation}");
+        assert_eq!(validation_errors(&object).len(), errors, "{annotation}");
     }
 }
 
 #[test]
 fn what_storage_depends_on_is_immutable() {
     let kind = find("apiextensions.k8s.io", "v1", "customresourcedefinitions").unwrap();
-    let (mut old, _) = read(widgets());
+    let (mut old, _) = decode_and_prepare(widgets_crd());
     old["status"]["conditions"] = json!([{"type": "Established", "status": "True"}]);
     let mut new = old.clone();
     new["spec"]["scope"] = json!("Cluster");
@@ -120,7 +127,7 @@ fn what_storage_depends_on_is_immutable() {
 #[test]
 fn a_deletion_waits_for_the_objects() {
     let kind = find("apiextensions.k8s.io", "v1", "customresourcedefinitions").unwrap();
-    let (mut object, _) = read(widgets());
+    let (mut object, _) = decode_and_prepare(widgets_crd());
     kind.behaviour.prepare_delete(&mut object, "2026-01-01T00:00:00Z");
     let finalizers = json!(["customresourcecleanup.apiextensions.k8s.io"]);
     assert_eq!(object["metadata"]["finalizers"], finalizers);

@@ -13,7 +13,7 @@ use crate::catalogue::subresources::status;
 use crate::catalogue::{Part, Resource, Rules, Typed, Validate};
 use crate::field::{Errors, Path, SPEC, STATUS, list, or_default, text};
 use crate::table::{self, AGE, Column, NAME, Printer};
-use crate::validation::lists::each;
+use crate::validation::lists::validate_each;
 use crate::validation::{MetaRules, condition, names};
 use crate::warnings;
 
@@ -31,8 +31,8 @@ const ENTRY: Resource = Resource {
     namespaced: false,
     subresources: &[status("APIService", GROUP, "v1")],
     behaviour: &Typed::<APIService> {
-        default: Some(default),
-        prepare: Some(prepare),
+        default: Some(set_defaults),
+        prepare: Some(mark_available_if_local),
         rules: Rules::STATUS,
         printer: &PRINTER,
         ..Typed::validated()
@@ -41,7 +41,7 @@ const ENTRY: Resource = Resource {
 };
 
 /// Fills in an APIService: the port of its service.
-fn default(service: &mut APIService) {
+fn set_defaults(service: &mut APIService) {
     if let Some(service) = service.spec.as_mut().and_then(|spec| spec.service.as_mut()) {
         service.port.get_or_insert(443);
     }
@@ -49,7 +49,7 @@ fn default(service: &mut APIService) {
 
 /// Sets the condition `Available` of an object without a service. All others get it
 /// after the first check.
-fn prepare(service: &mut APIService) {
+fn mark_available_if_local(service: &mut APIService) {
     if service.spec.as_ref().is_some_and(|spec| spec.service.is_some()) {
         return;
     }
@@ -71,9 +71,9 @@ impl Validate for APIService {
         let group = text(&spec.group);
         let version = text(&spec.version);
         let name = text(&service.metadata.name);
-        let wanted = format!("{version}.{group}");
-        if name != wanted {
-            let detail = format!("must be `spec.version+\".\"+spec.group`: {wanted:?}");
+        let expected_name = format!("{version}.{group}");
+        if name != expected_name {
+            let detail = format!("must be `spec.version+\".\"+spec.group`: {expected_name:?}");
             errors.invalid(&Path::root("metadata.name"), name, detail);
         }
         if !group.is_empty() {
@@ -86,13 +86,13 @@ impl Validate for APIService {
             ("groupPriorityMinimum", spec.group_priority_minimum, 20_000),
             ("versionPriority", spec.version_priority, 1000),
         ];
-        for (field, value, most) in priorities {
-            if !(1..=most).contains(&value) {
-                let detail = format!("must be positive and less than {most}");
+        for (field, value, maximum) in priorities {
+            if !(1..=maximum).contains(&value) {
+                let detail = format!("must be positive and less than {maximum}");
                 errors.invalid(&SPEC.child(field), value, detail);
             }
         }
-        backend(errors, &spec);
+        validate_service_and_tls(errors, &spec);
     }
 
     fn validate_update(errors: &mut Errors, new: &Self, _: &Self, part: Part) {
@@ -100,17 +100,22 @@ impl Validate for APIService {
             return Self::validate(errors, new);
         }
         let status = or_default(&new.status);
-        each(errors, list(&status.conditions), &STATUS.child("conditions"), |errors, it, path| {
-            errors.one_of(&path.child("status"), Some(&it.status), condition::STATUSES);
-        });
+        validate_each(
+            errors,
+            list(&status.conditions),
+            &STATUS.child("conditions"),
+            |errors, condition, path| {
+                errors.one_of(&path.child("status"), Some(&condition.status), condition::STATUSES);
+            },
+        );
     }
 }
 
-fn backend(errors: &mut Errors, spec: &APIServiceSpec) {
-    let trusts_all = spec.insecure_skip_tls_verify.unwrap_or(false);
+fn validate_service_and_tls(errors: &mut Errors, spec: &APIServiceSpec) {
+    let skips_tls_verification = spec.insecure_skip_tls_verify.unwrap_or(false);
     let has_ca = spec.ca_bundle.as_ref().is_some_and(|bundle| !bundle.0.is_empty());
     let Some(service) = &spec.service else {
-        if trusts_all {
+        if skips_tls_verification {
             let detail = "local APIServices may not have a insecureSkipTLSVerify";
             errors.invalid(&SPEC.child("insecureSkipTLSVerify"), true, detail);
         }
@@ -134,7 +139,7 @@ fn backend(errors: &mut Errors, spec: &APIServiceSpec) {
             "port is not valid: must be between 1 and 65535, inclusive",
         );
     }
-    if trusts_all && has_ca {
+    if skips_tls_verification && has_ca {
         let detail = "may not be true if caBundle is present";
         errors.invalid(&SPEC.child("insecureSkipTLSVerify"), true, detail);
     }
@@ -149,19 +154,21 @@ static PRINTER: Printer = Printer {
     ],
     row: |object, now| {
         let service = &object["spec"]["service"];
-        let shown = match (service["namespace"].as_str(), service["name"].as_str()) {
+        let service_name = match (service["namespace"].as_str(), service["name"].as_str()) {
             (Some(namespace), Some(name)) => format!("{namespace}/{name}"),
             _ => "Local".to_owned(),
         };
-        let available =
-            table::condition(object, "Available").map_or("Unknown".to_owned(), |condition| {
+        let available = match table::condition(object, "Available") {
+            None => "Unknown".to_owned(),
+            Some(condition) => {
                 let status = table::text_or(&condition["status"], "Unknown");
                 match condition["reason"].as_str() {
                     Some(reason) if status != "True" => format!("{status} ({reason})"),
                     _ => status.to_owned(),
                 }
-            });
-        vec![table::name(object), shown.into(), available.into(), table::age(object, now)]
+            }
+        };
+        vec![table::name(object), service_name.into(), available.into(), table::age(object, now)]
     },
 };
 
@@ -172,7 +179,7 @@ mod tests {
     use super::*;
     use crate::catalogue::Part;
 
-    fn with(change: Value) -> APIService {
+    fn api_service_with_spec(change: Value) -> APIService {
         let mut object = json!({
             "metadata": {"name": "v1.a.example", "uid": "u", "resourceVersion": "1"},
             "spec": {
@@ -213,7 +220,7 @@ mod tests {
             ),
         ];
         for (change, expected) in cases {
-            let errors = with(change.clone()).create_errors();
+            let errors = api_service_with_spec(change.clone()).create_errors();
             let fields: Vec<&str> = errors.iter().map(|error| error.field.as_str()).collect();
             assert_eq!(fields, expected, "{change}");
         }
@@ -223,8 +230,8 @@ mod tests {
     /// server serves itself.
     #[test]
     fn a_local_group_version_may_name_a_service() {
-        let local = with(json!({"service": null}));
-        let elsewhere = with(json!({}));
+        let local = api_service_with_spec(json!({"service": null}));
+        let elsewhere = api_service_with_spec(json!({}));
         for (new, old) in [(&elsewhere, &local), (&local, &elsewhere)] {
             assert_eq!(new.update_errors(old, Part::Main), []);
         }

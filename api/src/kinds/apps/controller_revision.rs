@@ -46,18 +46,17 @@ static PRINTER: Printer = Printer {
         AGE,
     ],
     row: |object, now| {
-        let owner =
-            items(&object["metadata"]["ownerReferences"]).iter().find(|o| o["controller"] == true);
-        let controller = owner.map_or_else(
-            || NONE.to_owned(),
-            |owner| {
+        let owners = items(&object["metadata"]["ownerReferences"]);
+        let controller = match owners.iter().find(|owner| owner["controller"] == true) {
+            None => NONE.to_owned(),
+            Some(owner) => {
                 let api_version = owner["apiVersion"].as_str().unwrap_or("");
                 let (group, _) = split_api_version(api_version);
                 let kind = owner["kind"].as_str().unwrap_or("").to_lowercase();
                 let dot = if group.is_empty() { "" } else { "." };
                 format!("{kind}{dot}{group}/{}", owner["name"].as_str().unwrap_or(""))
-            },
-        );
+            }
+        };
         vec![
             table::name(object),
             controller.into(),
@@ -80,11 +79,11 @@ mod tests {
             minimal: json!({"metadata": {"name": "r", "namespace": "n"}, "data": {"a": 1}, "revision": 1}),
             default: |_| {},
         };
-        kind.creates(&[
+        kind.assert_create_cases(&[
             ("/data", json!(null), &["data: Required: data is mandatory"]),
             ("/revision", json!(-1), &["revision: Invalid"]),
         ]);
-        kind.updates(
+        kind.assert_update_cases(
             Part::Main,
             &[
                 ("/revision", json!(2), &[]),

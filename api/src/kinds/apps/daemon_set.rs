@@ -4,17 +4,19 @@ use k8s_openapi::api::apps::v1::{DaemonSet, DaemonSetSpec, RollingUpdateDaemonSe
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use serde_json::Value;
 
-use super::{APPS, progress, selected_template};
+use super::{APPS, validate_generation_and_collisions, validate_selector_and_template};
 use crate::catalogue::subresources::status;
 use crate::catalogue::{Part, Resource, Rules, Typed, Validate};
 use crate::field::{Errors, Path, SPEC, STATUS, fill, fill_text, json, or_default};
 use crate::kinds::core::pod::defaults;
 use crate::meta::annotation;
 use crate::shape::{self, Shape, Struct};
-use crate::table::template::{templated, with_template};
+use crate::table::template::{append_template_cells, templated};
 use crate::table::{self, Column, Printer};
 use crate::untyped::Place as _;
-use crate::validation::count::{at_most_100_percent, count_or_percent, is_zero};
+use crate::validation::count::{
+    is_zero_count_or_percent, reject_above_100_percent, validate_count_or_percent,
+};
 use crate::warnings;
 
 pub(crate) const ENTRY: Resource = Resource {
@@ -26,7 +28,7 @@ pub(crate) const ENTRY: Resource = Resource {
     categories: &["all"],
     subresources: &[status("DaemonSet", "apps", "v1")],
     behaviour: &Typed::<DaemonSet> {
-        default: Some(default),
+        default: Some(set_defaults),
         rules: Rules::FULL,
         printer: &PRINTER,
         ..Typed::validated()
@@ -34,8 +36,8 @@ pub(crate) const ENTRY: Resource = Resource {
     ..APPS
 };
 
-fn default(set: &mut DaemonSet) {
-    let spec = set.spec.get_or_insert_default();
+fn set_defaults(daemon_set: &mut DaemonSet) {
+    let spec = daemon_set.spec.get_or_insert_default();
     fill(&mut spec.revision_history_limit, 10);
     let strategy = spec.update_strategy.get_or_insert_default();
     fill_text(&mut strategy.type_, "RollingUpdate");
@@ -48,23 +50,26 @@ fn default(set: &mut DaemonSet) {
         fill(&mut rolling.max_unavailable, IntOrString::Int(0));
         fill(&mut rolling.max_surge, IntOrString::Int(0));
     }
-    defaults::pod_template(&mut spec.template);
+    defaults::fill_pod_template(&mut spec.template);
 }
 
 /// Counts the changes of the template in an annotation, which pods get as a label.
-pub(crate) fn count_templates(new: &mut Value, old: Option<&Value>) {
+pub(crate) fn update_template_generation(new: &mut Value, old: Option<&Value>) {
     const KEY: &str = "deprecated.daemonset.template.generation";
-    let count = annotation(old.unwrap_or(new), KEY).and_then(|count| count.parse::<i64>().ok());
-    let of = Struct::named("core.v1.PodTemplateSpec").map_or(Shape::Any, Shape::Struct);
-    let differs =
-        |old: &Value| !shape::same(&old["spec"]["template"], &new["spec"]["template"], of);
-    let count = count.unwrap_or(1).max(1).saturating_add(old.is_some_and(differs).into());
-    new.put(&["metadata", "annotations", KEY], count.to_string());
+    let annotated = annotation(old.unwrap_or(new), KEY).and_then(|value| value.parse::<i64>().ok());
+    let mut generation = annotated.unwrap_or(1).max(1);
+    let template_shape = Struct::named("core.v1.PodTemplateSpec").map_or(Shape::Any, Shape::Struct);
+    if let Some(old) = old
+        && !shape::same(&old["spec"]["template"], &new["spec"]["template"], template_shape)
+    {
+        generation = generation.saturating_add(1);
+    }
+    new.put(&["metadata", "annotations", KEY], generation.to_string());
 }
 
 impl Validate for DaemonSet {
-    fn validate(errors: &mut Errors, set: &Self) {
-        spec_rules(errors, &or_default(&set.spec));
+    fn validate(errors: &mut Errors, daemon_set: &Self) {
+        validate_spec(errors, &or_default(&daemon_set.spec));
     }
 
     fn validate_update(errors: &mut Errors, new: &Self, old: &Self, part: Part) {
@@ -82,28 +87,33 @@ impl Validate for DaemonSet {
                     ("numberUnavailable", status.number_unavailable),
                 ],
             );
-            let before = or_default(&old.status).collision_count;
-            return progress(errors, status.observed_generation, status.collision_count, before);
+            let old_collisions = or_default(&old.status).collision_count;
+            return validate_generation_and_collisions(
+                errors,
+                status.observed_generation,
+                status.collision_count,
+                old_collisions,
+            );
         }
         let new = or_default(&new.spec);
         let old = or_default(&old.spec);
-        spec_rules(errors, &new);
+        validate_spec(errors, &new);
         errors.immutable(&SPEC.child("selector"), &new.selector, &old.selector);
     }
 }
 
-fn spec_rules(errors: &mut Errors, spec: &DaemonSetSpec) {
-    selected_template(errors, &spec.template, &spec.selector, "DaemonSet");
+fn validate_spec(errors: &mut Errors, spec: &DaemonSetSpec) {
+    validate_selector_and_template(errors, &spec.template, &spec.selector, "DaemonSet");
     errors.counts(&SPEC, &[("minReadySeconds", spec.min_ready_seconds)]);
     let strategy = or_default(&spec.update_strategy);
     let path = SPEC.child("updateStrategy");
-    let kind = strategy.type_.as_deref();
-    errors.one_of(&path, kind, &["OnDelete", "RollingUpdate"]);
-    if kind == Some("RollingUpdate") {
+    let strategy_type = strategy.type_.as_deref();
+    errors.one_of(&path, strategy_type, &["OnDelete", "RollingUpdate"]);
+    if strategy_type == Some("RollingUpdate") {
         let path = path.child("rollingUpdate");
         match &strategy.rolling_update {
             None => errors.required(&path, ""),
-            Some(rolling) => rolling_update(errors, rolling, &path),
+            Some(rolling) => validate_rolling_update(errors, rolling, &path),
         }
     }
     errors.counts(&SPEC, &[("revisionHistoryLimit", spec.revision_history_limit)]);
@@ -111,17 +121,17 @@ fn spec_rules(errors: &mut Errors, spec: &DaemonSetSpec) {
 
 /// Checks that each node either loses its old pod first or gets its new one
 /// first.
-fn rolling_update(errors: &mut Errors, rolling: &RollingUpdateDaemonSet, path: &Path<'_>) {
+fn validate_rolling_update(errors: &mut Errors, rolling: &RollingUpdateDaemonSet, path: &Path<'_>) {
     let zero = IntOrString::Int(0);
     let unavailable = rolling.max_unavailable.as_ref().unwrap_or(&zero);
     let surge = rolling.max_surge.as_ref().unwrap_or(&zero);
     let unavailable_path = path.child("maxUnavailable");
     let surge_path = path.child("maxSurge");
     for (value, path) in [(unavailable, &unavailable_path), (surge, &surge_path)] {
-        count_or_percent(errors, value, path);
-        at_most_100_percent(errors, value, path);
+        validate_count_or_percent(errors, value, path);
+        reject_above_100_percent(errors, value, path);
     }
-    match (is_zero(unavailable), is_zero(surge)) {
+    match (is_zero_count_or_percent(unavailable), is_zero_count_or_percent(surge)) {
         (true, true) => {
             errors.required(&unavailable_path, "cannot be 0 when maxSurge is 0");
         }
@@ -146,15 +156,15 @@ static PRINTER: Printer = Printer {
         let status = &object["status"];
         let cells = vec![
             table::name(object),
-            table::number(&status["desiredNumberScheduled"]).into(),
-            table::number(&status["currentNumberScheduled"]).into(),
-            table::number(&status["numberReady"]).into(),
-            table::number(&status["updatedNumberScheduled"]).into(),
-            table::number(&status["numberAvailable"]).into(),
-            table::labels(&object["spec"]["template"]["spec"]["nodeSelector"]).into(),
+            table::integer_or_zero(&status["desiredNumberScheduled"]).into(),
+            table::integer_or_zero(&status["currentNumberScheduled"]).into(),
+            table::integer_or_zero(&status["numberReady"]).into(),
+            table::integer_or_zero(&status["updatedNumberScheduled"]).into(),
+            table::integer_or_zero(&status["numberAvailable"]).into(),
+            table::format_labels(&object["spec"]["template"]["spec"]["nodeSelector"]).into(),
             table::age(object, now),
         ];
-        with_template(cells, &object["spec"])
+        append_template_cells(cells, &object["spec"])
     },
 };
 
@@ -163,13 +173,13 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::kinds::apps::tests::minimal;
+    use crate::kinds::apps::tests::minimal_workload;
     use crate::kinds::testing::{Kind, row};
 
     #[test]
     fn validation() {
-        let kind = Kind::<DaemonSet> { minimal: minimal(), default };
-        kind.creates(&[
+        let kind = Kind::<DaemonSet> { minimal: minimal_workload(), default: set_defaults };
+        kind.assert_create_cases(&[
             ("/spec/template/spec/restartPolicy", json!("OnFailure"), &["spec.template.spec.restartPolicy: NotSupported"]),
             (
                 "/spec/updateStrategy",
@@ -182,7 +192,7 @@ mod tests {
                 &["spec.updateStrategy.rollingUpdate.maxSurge: Invalid: may not be set when maxUnavailable is non-zero"],
             ),
         ]);
-        kind.updates(
+        kind.assert_update_cases(
             Part::Main,
             &[(
                 "/spec/selector",

@@ -4,14 +4,19 @@
 use k8s_openapi::api::apps::v1::{Deployment, DeploymentSpec, RollingUpdateDeployment};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
-use super::{APPS, progress, ready_of_wanted, replica_status, selected_template};
+use super::{
+    APPS, format_ready_replicas, validate_generation_and_collisions, validate_replica_counts,
+    validate_selector_and_template,
+};
 use crate::catalogue::subresources::{SCALE, SCALE_PATHS, status};
 use crate::catalogue::{Part, Resource, Rules, Typed, Validate};
 use crate::field::{Errors, Path, SPEC, STATUS, fill, fill_text, json, or_default};
 use crate::kinds::core::pod::defaults;
-use crate::table::template::{templated, with_template};
+use crate::table::template::{append_template_cells, templated};
 use crate::table::{self, Column, Printer};
-use crate::validation::count::{at_most_100_percent, count_or_percent, is_zero};
+use crate::validation::count::{
+    is_zero_count_or_percent, reject_above_100_percent, validate_count_or_percent,
+};
 use crate::warnings;
 
 pub(crate) const ENTRY: Resource = Resource {
@@ -23,7 +28,7 @@ pub(crate) const ENTRY: Resource = Resource {
     categories: &["all"],
     subresources: &[SCALE, status("Deployment", "apps", "v1")],
     behaviour: &Typed::<Deployment> {
-        default: Some(default),
+        default: Some(set_defaults),
         rules: Rules { status_keeps_labels: true, ..Rules::FULL },
         printer: &PRINTER,
         ..Typed::validated()
@@ -32,7 +37,7 @@ pub(crate) const ENTRY: Resource = Resource {
     ..APPS
 };
 
-fn default(deployment: &mut Deployment) {
+fn set_defaults(deployment: &mut Deployment) {
     let spec = deployment.spec.get_or_insert_default();
     fill(&mut spec.replicas, 1);
     fill(&mut spec.revision_history_limit, 10);
@@ -44,12 +49,12 @@ fn default(deployment: &mut Deployment) {
         fill(&mut rolling.max_unavailable, IntOrString::String("25%".to_owned()));
         fill(&mut rolling.max_surge, IntOrString::String("25%".to_owned()));
     }
-    defaults::pod_template(&mut spec.template);
+    defaults::fill_pod_template(&mut spec.template);
 }
 
 impl Validate for Deployment {
     fn validate(errors: &mut Errors, deployment: &Self) {
-        spec_rules(errors, &or_default(&deployment.spec));
+        validate_spec(errors, &or_default(&deployment.spec));
     }
 
     fn validate_update(errors: &mut Errors, new: &Self, old: &Self, part: Part) {
@@ -60,7 +65,7 @@ impl Validate for Deployment {
                 ("readyReplicas", status.ready_replicas),
                 ("availableReplicas", status.available_replicas),
             ];
-            replica_status(errors, status.replicas.unwrap_or_default(), &parts);
+            validate_replica_counts(errors, status.replicas.unwrap_or_default(), &parts);
             errors.counts(
                 &STATUS,
                 &[
@@ -68,24 +73,29 @@ impl Validate for Deployment {
                     ("terminatingReplicas", status.terminating_replicas),
                 ],
             );
-            let before = or_default(&old.status).collision_count;
-            return progress(errors, status.observed_generation, status.collision_count, before);
+            let old_collisions = or_default(&old.status).collision_count;
+            return validate_generation_and_collisions(
+                errors,
+                status.observed_generation,
+                status.collision_count,
+                old_collisions,
+            );
         }
         let new = or_default(&new.spec);
         let old = or_default(&old.spec);
-        spec_rules(errors, &new);
+        validate_spec(errors, &new);
         errors.immutable(&SPEC.child("selector"), &new.selector, &old.selector);
     }
 }
 
-fn spec_rules(errors: &mut Errors, spec: &DeploymentSpec) {
+fn validate_spec(errors: &mut Errors, spec: &DeploymentSpec) {
     errors.counts(&SPEC, &[("replicas", spec.replicas)]);
-    selected_template(errors, &spec.template, &spec.selector, "ReplicaSet");
+    validate_selector_and_template(errors, &spec.template, &spec.selector, "ReplicaSet");
     let strategy = or_default(&spec.strategy);
     let path = SPEC.child("strategy");
-    let kind = strategy.type_.as_deref();
-    errors.one_of(&path, kind, &["Recreate", "RollingUpdate"]);
-    match (kind, &strategy.rolling_update) {
+    let strategy_type = strategy.type_.as_deref();
+    errors.one_of(&path, strategy_type, &["Recreate", "RollingUpdate"]);
+    match (strategy_type, &strategy.rolling_update) {
         (Some("Recreate"), Some(_)) => {
             let detail = "may not be specified when strategy `type` is 'Recreate'";
             errors.forbidden(&path.child("rollingUpdate"), detail);
@@ -95,7 +105,7 @@ fn spec_rules(errors: &mut Errors, spec: &DeploymentSpec) {
             errors.required(&path.child("rollingUpdate"), detail);
         }
         (Some("RollingUpdate"), Some(rolling)) => {
-            rolling_update(errors, rolling, &path.child("rollingUpdate"));
+            validate_rolling_update(errors, rolling, &path.child("rollingUpdate"));
         }
         _ => {}
     }
@@ -115,17 +125,21 @@ fn spec_rules(errors: &mut Errors, spec: &DeploymentSpec) {
     }
 }
 
-fn rolling_update(errors: &mut Errors, rolling: &RollingUpdateDeployment, path: &Path<'_>) {
+fn validate_rolling_update(
+    errors: &mut Errors,
+    rolling: &RollingUpdateDeployment,
+    path: &Path<'_>,
+) {
     let zero = IntOrString::Int(0);
     let unavailable = rolling.max_unavailable.as_ref().unwrap_or(&zero);
     let surge = rolling.max_surge.as_ref().unwrap_or(&zero);
     let unavailable_path = path.child("maxUnavailable");
-    count_or_percent(errors, unavailable, &unavailable_path);
-    count_or_percent(errors, surge, &path.child("maxSurge"));
-    if is_zero(unavailable) && is_zero(surge) {
+    validate_count_or_percent(errors, unavailable, &unavailable_path);
+    validate_count_or_percent(errors, surge, &path.child("maxSurge"));
+    if is_zero_count_or_percent(unavailable) && is_zero_count_or_percent(surge) {
         errors.invalid(&unavailable_path, json(unavailable), "may not be 0 when `maxSurge` is 0");
     }
-    at_most_100_percent(errors, unavailable, &unavailable_path);
+    reject_above_100_percent(errors, unavailable, &unavailable_path);
 }
 
 static PRINTER: Printer = Printer {
@@ -138,12 +152,12 @@ static PRINTER: Printer = Printer {
         let status = &object["status"];
         let cells = vec![
             table::name(object),
-            ready_of_wanted(object).into(),
-            table::number(&status["updatedReplicas"]).into(),
-            table::number(&status["availableReplicas"]).into(),
+            format_ready_replicas(object).into(),
+            table::integer_or_zero(&status["updatedReplicas"]).into(),
+            table::integer_or_zero(&status["availableReplicas"]).into(),
             table::age(object, now),
         ];
-        with_template(cells, &object["spec"])
+        append_template_cells(cells, &object["spec"])
     },
 };
 
@@ -152,7 +166,7 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::kinds::apps::tests::minimal;
+    use crate::kinds::apps::tests::minimal_workload;
     use crate::kinds::testing::{Kind, row, wide_row};
 
     #[test]
@@ -162,7 +176,7 @@ mod tests {
             "spec": {"selector": {}, "template": {"spec": {"containers": []}}},
         }))
         .unwrap();
-        default(&mut object);
+        set_defaults(&mut object);
         let spec = serde_json::to_value(object.spec).unwrap();
         assert_eq!(spec["replicas"], 1);
         assert_eq!(spec["revisionHistoryLimit"], 10);
@@ -189,7 +203,7 @@ mod tests {
             },
         }))
         .unwrap();
-        default(&mut object);
+        set_defaults(&mut object);
         let spec = object.spec.unwrap();
         assert_eq!(spec.replicas, Some(0));
         assert_eq!(spec.strategy.unwrap().rolling_update, None);
@@ -199,10 +213,10 @@ mod tests {
 
     #[test]
     fn validation() {
-        let kind = Kind::<Deployment> { minimal: minimal(), default };
+        let kind = Kind::<Deployment> { minimal: minimal_workload(), default: set_defaults };
         let mismatch =
             "spec.template.metadata.labels: Invalid: `selector` does not match template `labels`";
-        kind.creates(&[
+        kind.assert_create_cases(&[
             ("/spec/replicas", json!(-1), &["spec.replicas: Invalid: must be greater than or equal to 0"]),
             ("/spec/selector", json!(null), &["spec.selector: Required", mismatch]),
             ("/spec/selector", OTHER_SELECTOR(), &[mismatch]),
@@ -240,7 +254,7 @@ mod tests {
             ),
             ("/spec/progressDeadlineSeconds", json!(0), &["spec.progressDeadlineSeconds: Invalid: must be greater than minReadySeconds"]),
         ]);
-        kind.updates(
+        kind.assert_update_cases(
             Part::Main,
             &[
                 ("/spec/replicas", json!(5), &[]),
@@ -251,7 +265,7 @@ mod tests {
                 ),
             ],
         );
-        kind.updates(
+        kind.assert_update_cases(
             Part::Status,
             &[(
                 "/status",

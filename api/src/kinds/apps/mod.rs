@@ -19,7 +19,7 @@ use crate::kinds::core::pod::spec;
 use crate::table;
 use crate::validation::meta::{label_selector, selector_is_empty, selector_matches};
 
-const MISMATCH: &str = "`selector` does not match template `labels`";
+const SELECTOR_MISMATCH: &str = "`selector` does not match template `labels`";
 
 /// Fields that all entries of the group share.
 const APPS: Resource = Resource { group: "apps", ..Resource::BASE };
@@ -34,49 +34,57 @@ pub(crate) const ENTRIES: &[Resource] = &[
 
 /// Checks selector and template of a workload. An empty selector is refused, as it would
 /// select every pod of the namespace.
-fn selected_template(
+fn validate_selector_and_template(
     errors: &mut Errors,
     template: &PodTemplateSpec,
     selector: &LabelSelector,
     kind: &str,
 ) {
     let path = SPEC.child("selector");
-    let before = errors.len();
+    let error_count_before = errors.len();
     label_selector(errors, Some(selector), &path);
-    if errors.len() > before && kind != "DaemonSet" {
+    let selector_is_invalid = errors.len() > error_count_before;
+    if selector_is_invalid && kind != "DaemonSet" {
         errors.invalid(&path, json(selector), "invalid label selector");
     }
-    let all = LabelSelector::default();
-    let readable = if errors.len() > before { &all } else { selector };
+    // An invalid selector is not compared with the template's labels.
+    let empty_selector = LabelSelector::default();
+    let selector_to_match = if selector_is_invalid { &empty_selector } else { selector };
     if selector_is_empty(selector) {
         // Upstream tells a missing selector from an empty one; here both
         // arrive as an empty one.
         errors.required(&path, "");
         let labels = template.metadata.as_ref().map(|meta| &meta.labels);
-        errors.invalid(&SPEC.child("template.metadata.labels"), json(&labels), MISMATCH);
+        errors.invalid(&SPEC.child("template.metadata.labels"), json(&labels), SELECTOR_MISMATCH);
     }
-    replica_template(errors, template, readable, kind);
+    validate_replica_template(errors, template, selector_to_match, kind);
 }
 
 /// Checks the template of a workload whose pods always restart. The selector has
 /// to match the template's labels.
-fn replica_template(
+fn validate_replica_template(
     errors: &mut Errors,
     template: &PodTemplateSpec,
     selector: &LabelSelector,
     kind: &str,
 ) {
     let path = SPEC.child("template");
-    let none = BTreeMap::new();
-    let labels = template.metadata.as_ref().and_then(|meta| meta.labels.as_ref()).unwrap_or(&none);
+    let no_labels = BTreeMap::new();
+    let labels =
+        template.metadata.as_ref().and_then(|meta| meta.labels.as_ref()).unwrap_or(&no_labels);
     if !selector_is_empty(selector) && !selector_matches(selector, labels) {
-        errors.invalid(&path.child("metadata.labels"), json(labels), MISMATCH);
+        errors.invalid(&path.child("metadata.labels"), json(labels), SELECTOR_MISMATCH);
     }
     spec::validate_template(errors, template, &path);
-    always_restarts(errors, template, kind, &path);
+    validate_pods_always_restart(errors, template, kind, &path);
 }
 
-fn always_restarts(errors: &mut Errors, template: &PodTemplateSpec, kind: &str, path: &Path<'_>) {
+fn validate_pods_always_restart(
+    errors: &mut Errors,
+    template: &PodTemplateSpec,
+    kind: &str,
+    path: &Path<'_>,
+) {
     let spec = template.spec.as_ref();
     let policy = spec.map(|spec| text(&spec.restart_policy)).unwrap_or_default();
     if policy != "Always" {
@@ -90,7 +98,7 @@ fn always_restarts(errors: &mut Errors, template: &PodTemplateSpec, kind: &str, 
 
 /// Checks the replica counts of a status. None may exceed `replicas`, and only ready
 /// pods are available.
-fn replica_status(errors: &mut Errors, replicas: i32, parts: &[(&str, Option<i32>)]) {
+fn validate_replica_counts(errors: &mut Errors, replicas: i32, parts: &[(&str, Option<i32>)]) {
     errors.counts(&STATUS, &[("replicas", Some(replicas))]);
     errors.counts(&STATUS, parts);
     for (field, count) in parts {
@@ -99,25 +107,27 @@ fn replica_status(errors: &mut Errors, replicas: i32, parts: &[(&str, Option<i32
             errors.invalid(&STATUS.child(field), count, "cannot be greater than status.replicas");
         }
     }
-    let count =
-        |name| parts.iter().find(|part| part.0 == name).and_then(|part| part.1).unwrap_or(0);
-    let available = count("availableReplicas");
-    if available > count("readyReplicas") {
+    let count_of = |name: &str| {
+        let part = parts.iter().find(|(field, _)| *field == name);
+        part.and_then(|(_, count)| *count).unwrap_or(0)
+    };
+    let available = count_of("availableReplicas");
+    if available > count_of("readyReplicas") {
         let detail = "cannot be greater than readyReplicas";
         errors.invalid(&STATUS.child("availableReplicas"), available, detail);
     }
 }
 
 /// Checks the observed generation of a status, and the new and old count of hash collisions.
-fn progress(
+fn validate_generation_and_collisions(
     errors: &mut Errors,
     generation: Option<i64>,
     collisions: Option<i32>,
-    before: Option<i32>,
+    old_collisions: Option<i32>,
 ) {
     errors.non_negative(&STATUS.child("observedGeneration"), generation.unwrap_or_default());
     errors.counts(&STATUS, &[("collisionCount", collisions)]);
-    if collisions < before {
+    if collisions < old_collisions {
         errors.invalid(
             &STATUS.child("collisionCount"),
             collisions.unwrap_or_default(),
@@ -127,13 +137,17 @@ fn progress(
 }
 
 /// Desired replicas, 1 by default.
-fn wanted(object: &Value) -> i64 {
+fn desired_replicas(object: &Value) -> i64 {
     object["spec"]["replicas"].as_i64().unwrap_or(1)
 }
 
 /// Ready and desired replicas: `2/3`.
-fn ready_of_wanted(object: &Value) -> String {
-    format!("{}/{}", table::number(&object["status"]["readyReplicas"]), wanted(object))
+fn format_ready_replicas(object: &Value) -> String {
+    format!(
+        "{}/{}",
+        table::integer_or_zero(&object["status"]["readyReplicas"]),
+        desired_replicas(object)
+    )
 }
 
 #[cfg(test)]
@@ -142,7 +156,7 @@ mod tests {
 
     use super::*;
 
-    pub(super) fn minimal() -> Value {
+    pub(super) fn minimal_workload() -> Value {
         json!({
             "metadata": {"name": "web", "namespace": "dev"},
             "spec": {

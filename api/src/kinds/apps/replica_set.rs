@@ -6,12 +6,15 @@ use k8s_openapi::api::core::v1::PodTemplateSpec;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use serde_json::Value;
 
-use super::{APPS, progress, replica_status, replica_template, selected_template, wanted};
+use super::{
+    APPS, desired_replicas, validate_generation_and_collisions, validate_replica_counts,
+    validate_replica_template, validate_selector_and_template,
+};
 use crate::catalogue::subresources::{SCALE, SCALE_PATHS, status};
 use crate::catalogue::{Part, Resource, Rules, Typed, Validate};
 use crate::field::{Errors, SPEC, STATUS, fill, or_default};
 use crate::kinds::core::pod::defaults;
-use crate::table::template::{templated, with_template_and};
+use crate::table::template::{append_template_cells_with_selector, templated};
 use crate::table::{self, Column, Printer};
 use crate::warnings;
 
@@ -24,7 +27,7 @@ pub(crate) const ENTRY: Resource = Resource {
     categories: &["all"],
     subresources: &[SCALE, status("ReplicaSet", "apps", "v1")],
     behaviour: &Typed::<ReplicaSet> {
-        default: Some(default),
+        default: Some(set_defaults),
         rules: Rules::FULL,
         printer: &PRINTER,
         selectable: &["status.replicas"],
@@ -34,53 +37,61 @@ pub(crate) const ENTRY: Resource = Resource {
     ..APPS
 };
 
-fn default(set: &mut ReplicaSet) {
-    let spec = set.spec.get_or_insert_default();
+fn set_defaults(replica_set: &mut ReplicaSet) {
+    let spec = replica_set.spec.get_or_insert_default();
     fill(&mut spec.replicas, 1);
-    defaults::pod_template(spec.template.get_or_insert_default());
+    defaults::fill_pod_template(spec.template.get_or_insert_default());
 }
 
 impl Validate for ReplicaSet {
-    fn validate(errors: &mut Errors, set: &Self) {
-        replica_set_spec(errors, &or_default(&set.spec));
+    fn validate(errors: &mut Errors, replica_set: &Self) {
+        validate_spec(errors, &or_default(&replica_set.spec));
     }
 
     fn validate_update(errors: &mut Errors, new: &Self, old: &Self, part: Part) {
         if part == Part::Status {
-            let of = or_default(&new.status);
-            let parts = [of.fully_labeled_replicas, of.ready_replicas, of.available_replicas];
-            status_counts(errors, of.observed_generation, of.replicas, parts);
-            errors.counts(&STATUS, &[("terminatingReplicas", of.terminating_replicas)]);
+            let status = or_default(&new.status);
+            let parts =
+                [status.fully_labeled_replicas, status.ready_replicas, status.available_replicas];
+            validate_status_counts(errors, status.observed_generation, status.replicas, parts);
+            errors.counts(&STATUS, &[("terminatingReplicas", status.terminating_replicas)]);
             return;
         }
         let new = or_default(&new.spec);
         let old = or_default(&old.spec);
-        replica_set_spec(errors, &new);
+        validate_spec(errors, &new);
         errors.immutable(&SPEC.child("selector"), &new.selector, &old.selector);
     }
 }
 
-fn replica_set_spec(errors: &mut Errors, spec: &ReplicaSetSpec) {
+fn validate_spec(errors: &mut Errors, spec: &ReplicaSetSpec) {
     errors
         .counts(&SPEC, &[("replicas", spec.replicas), ("minReadySeconds", spec.min_ready_seconds)]);
-    selected_template(errors, &or_default(&spec.template), &spec.selector, "ReplicaSet");
+    validate_selector_and_template(
+        errors,
+        &or_default(&spec.template),
+        &spec.selector,
+        "ReplicaSet",
+    );
 }
 
 /// Checks a template that is required although its type is optional.
-pub(crate) fn required_template(
+pub(crate) fn validate_required_template(
     errors: &mut Errors,
     template: Option<&PodTemplateSpec>,
     selector: &LabelSelector,
 ) {
     match template {
         None => errors.required(&SPEC.child("template"), ""),
-        Some(template) => replica_template(errors, template, selector, "ReplicationController"),
+        Some(template) => {
+            validate_replica_template(errors, template, selector, "ReplicationController")
+        }
     }
 }
 
 /// Checks the replica counts in the status of a ReplicaSet or
 /// ReplicationController.
-pub(crate) fn status_counts(
+pub(crate) fn validate_status_counts(
     errors: &mut Errors,
     generation: Option<i64>,
     replicas: i32,
@@ -91,8 +102,8 @@ pub(crate) fn status_counts(
         ("readyReplicas", ready),
         ("availableReplicas", available),
     ];
-    replica_status(errors, replicas, &parts);
-    progress(errors, generation, None, None);
+    validate_replica_counts(errors, replicas, &parts);
+    validate_generation_and_collisions(errors, generation, None, None);
 }
 
 pub(crate) static PRINTER: Printer = Printer {
@@ -101,20 +112,20 @@ pub(crate) static PRINTER: Printer = Printer {
         Column::integer("Current", "Pods that exist."),
         Column::integer("Ready", "Pods that are ready."),
     ],
-    row: |object, now| row(object, now, table::selector(&object["spec"]["selector"])),
+    row: |object, now| table_row(object, now, table::format_selector(&object["spec"]["selector"])),
 };
 
 /// The row of a ReplicaSet or ReplicationController.
-pub(crate) fn row(object: &Value, now: Timestamp, selector: String) -> Vec<Value> {
+pub(crate) fn table_row(object: &Value, now: Timestamp, selector: String) -> Vec<Value> {
     let status = &object["status"];
     let cells = vec![
         table::name(object),
-        wanted(object).into(),
-        table::number(&status["replicas"]).into(),
-        table::number(&status["readyReplicas"]).into(),
+        desired_replicas(object).into(),
+        table::integer_or_zero(&status["replicas"]).into(),
+        table::integer_or_zero(&status["readyReplicas"]).into(),
         table::age(object, now),
     ];
-    with_template_and(cells, &object["spec"], selector)
+    append_template_cells_with_selector(cells, &object["spec"], selector)
 }
 
 #[cfg(test)]
@@ -122,13 +133,13 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::kinds::apps::tests::minimal;
+    use crate::kinds::apps::tests::minimal_workload;
     use crate::kinds::testing::{Kind, row};
 
     #[test]
     fn validation() {
-        let kind = Kind::<ReplicaSet> { minimal: minimal(), default };
-        kind.creates(&[
+        let kind = Kind::<ReplicaSet> { minimal: minimal_workload(), default: set_defaults };
+        kind.assert_create_cases(&[
             (
                 "/spec/template",
                 json!(null),
@@ -144,7 +155,7 @@ mod tests {
                 &["spec.selector: Required", "spec.template.metadata.labels"],
             ),
         ]);
-        kind.updates(
+        kind.assert_update_cases(
             Part::Status,
             &[(
                 "/status",

@@ -6,15 +6,20 @@ use k8s_openapi::api::apps::v1::{StatefulSet, StatefulSetSpec, StatefulSetUpdate
 use k8s_openapi::api::core::v1::{PersistentVolumeClaimVolumeSource, Volume};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
-use super::{APPS, progress, ready_of_wanted, replica_status, selected_template};
+use super::{
+    APPS, format_ready_replicas, validate_generation_and_collisions, validate_replica_counts,
+    validate_selector_and_template,
+};
 use crate::catalogue::subresources::{SCALE, SCALE_PATHS, status};
 use crate::catalogue::{Part, Resource, Rules, Typed, Validate};
 use crate::field::{Errors, Path, SPEC, fill, fill_text, json, list, or_default, text};
 use crate::kinds::core::persistent_volume_claim;
 use crate::kinds::core::pod::defaults;
-use crate::table::template::{CONTAINERS, IMAGES, containers};
+use crate::table::template::{CONTAINERS, IMAGES, container_names_and_images};
 use crate::table::{self, AGE, Column, NAME, Printer};
-use crate::validation::count::{at_most_100_percent, count_or_percent, is_zero};
+use crate::validation::count::{
+    is_zero_count_or_percent, reject_above_100_percent, validate_count_or_percent,
+};
 use crate::validation::{MetaRules, names};
 use crate::warnings;
 
@@ -27,7 +32,7 @@ pub(crate) const ENTRY: Resource = Resource {
     categories: &["all"],
     subresources: &[SCALE, status("StatefulSet", "apps", "v1")],
     behaviour: &Typed::<StatefulSet> {
-        default: Some(default),
+        default: Some(set_defaults),
         rules: Rules::FULL,
         printer: &PRINTER,
         ..Typed::validated()
@@ -36,8 +41,8 @@ pub(crate) const ENTRY: Resource = Resource {
     ..APPS
 };
 
-fn default(set: &mut StatefulSet) {
-    let spec = set.spec.get_or_insert_default();
+fn set_defaults(stateful_set: &mut StatefulSet) {
+    let spec = stateful_set.spec.get_or_insert_default();
     fill(&mut spec.replicas, 1);
     fill(&mut spec.revision_history_limit, 10);
     fill_text(&mut spec.pod_management_policy, "OrderedReady");
@@ -55,24 +60,24 @@ fn default(set: &mut StatefulSet) {
     fill_text(&mut retention.when_deleted, "Retain");
     fill_text(&mut retention.when_scaled, "Retain");
     for claim in spec.volume_claim_templates.iter_mut().flatten() {
-        persistent_volume_claim::default(claim);
+        persistent_volume_claim::set_defaults(claim);
     }
-    defaults::pod_template(&mut spec.template);
+    defaults::fill_pod_template(&mut spec.template);
 }
 
 impl Validate for StatefulSet {
     /// Names are DNS labels because pods derive their host names from them.
     const META: MetaRules = MetaRules::namespaced(names::label_name);
 
-    fn validate(errors: &mut Errors, set: &Self) {
-        let spec = or_default(&set.spec);
-        spec_rules(errors, &spec);
+    fn validate(errors: &mut Errors, stateful_set: &Self) {
+        let spec = or_default(&stateful_set.spec);
+        validate_spec(errors, &spec);
         let service = text(&spec.service_name);
         errors.optional_format(&SPEC.child("serviceName"), service, names::dns1123_label);
         let path = SPEC.child("volumeClaimTemplates");
         for (index, claim) in list(&spec.volume_claim_templates).iter().enumerate() {
             let path = path.index(index);
-            persistent_volume_claim::claim_spec(
+            persistent_volume_claim::validate_claim_spec(
                 errors,
                 &or_default(&claim.spec),
                 &path.child("spec"),
@@ -83,7 +88,7 @@ impl Validate for StatefulSet {
     fn validate_update(errors: &mut Errors, new: &Self, old: &Self, part: Part) {
         if part == Part::Status {
             let status = or_default(&new.status);
-            replica_status(
+            validate_replica_counts(
                 errors,
                 status.replicas,
                 &[
@@ -93,17 +98,26 @@ impl Validate for StatefulSet {
                     ("availableReplicas", status.available_replicas),
                 ],
             );
-            let before = or_default(&old.status).collision_count;
-            return progress(errors, status.observed_generation, status.collision_count, before);
+            let old_collisions = or_default(&old.status).collision_count;
+            return validate_generation_and_collisions(
+                errors,
+                status.observed_generation,
+                status.collision_count,
+                old_collisions,
+            );
         }
         let new = or_default(&new.spec);
         let old = or_default(&old.spec);
-        spec_rules(errors, &new);
-        only_mutable_fields(errors, &new, &old);
+        validate_spec(errors, &new);
+        validate_only_mutable_fields_changed(errors, &new, &old);
     }
 }
 
-fn only_mutable_fields(errors: &mut Errors, new: &StatefulSetSpec, old: &StatefulSetSpec) {
+fn validate_only_mutable_fields_changed(
+    errors: &mut Errors,
+    new: &StatefulSetSpec,
+    old: &StatefulSetSpec,
+) {
     let allowed = StatefulSetSpec {
         replicas: new.replicas,
         template: new.template.clone(),
@@ -126,7 +140,7 @@ fn only_mutable_fields(errors: &mut Errors, new: &StatefulSetSpec, old: &Statefu
     }
 }
 
-fn spec_rules(errors: &mut Errors, spec: &StatefulSetSpec) {
+fn validate_spec(errors: &mut Errors, spec: &StatefulSetSpec) {
     let policy_path = SPEC.child("podManagementPolicy");
     match spec.pod_management_policy.as_deref() {
         None | Some("") => errors.required(&policy_path, ""),
@@ -136,7 +150,11 @@ fn spec_rules(errors: &mut Errors, spec: &StatefulSetSpec) {
             errors.invalid(&policy_path, other, detail);
         }
     }
-    update_strategy(errors, &or_default(&spec.update_strategy), &SPEC.child("updateStrategy"));
+    validate_update_strategy(
+        errors,
+        &or_default(&spec.update_strategy),
+        &SPEC.child("updateStrategy"),
+    );
     if let Some(retention) = &spec.persistent_volume_claim_retention_policy {
         let path = SPEC.child("persistentVolumeClaimRetentionPolicy");
         for (field, action) in
@@ -146,20 +164,24 @@ fn spec_rules(errors: &mut Errors, spec: &StatefulSetSpec) {
             errors.required_one_of(&path.child(field), action.as_deref(), &supported);
         }
     }
-    let first = spec.ordinals.as_ref().and_then(|ordinals| ordinals.start);
+    let first_ordinal = spec.ordinals.as_ref().and_then(|ordinals| ordinals.start);
     errors.counts(
         &SPEC,
         &[
             ("replicas", spec.replicas),
             ("minReadySeconds", spec.min_ready_seconds),
-            ("ordinals.start", first),
+            ("ordinals.start", first_ordinal),
         ],
     );
 
-    template(errors, spec);
+    validate_template_with_claims(errors, spec);
 }
 
-fn update_strategy(errors: &mut Errors, strategy: &StatefulSetUpdateStrategy, path: &Path<'_>) {
+fn validate_update_strategy(
+    errors: &mut Errors,
+    strategy: &StatefulSetUpdateStrategy,
+    path: &Path<'_>,
+) {
     match strategy.type_.as_deref() {
         None | Some("") => errors.required(path, ""),
         Some("OnDelete") => {
@@ -174,11 +196,11 @@ fn update_strategy(errors: &mut Errors, strategy: &StatefulSetUpdateStrategy, pa
             errors.counts(&path, &[("partition", rolling.partition)]);
             if let Some(unavailable) = &rolling.max_unavailable {
                 let path = path.child("maxUnavailable");
-                count_or_percent(errors, unavailable, &path);
-                if is_zero(unavailable) {
+                validate_count_or_percent(errors, unavailable, &path);
+                if is_zero_count_or_percent(unavailable) {
                     errors.invalid(&path, json(unavailable), "cannot be 0");
                 }
-                at_most_100_percent(errors, unavailable, &path);
+                reject_above_100_percent(errors, unavailable, &path);
             }
         }
         Some(other) => errors.invalid(path, other, "must be 'RollingUpdate' or 'OnDelete'"),
@@ -187,20 +209,23 @@ fn update_strategy(errors: &mut Errors, strategy: &StatefulSetUpdateStrategy, pa
 
 /// Checks the pod template as the controller completes it: claim templates replace the
 /// volumes of their names, and each pod gets its own host name.
-fn template(errors: &mut Errors, spec: &StatefulSetSpec) {
+fn validate_template_with_claims(errors: &mut Errors, spec: &StatefulSetSpec) {
     let mut template = spec.template.clone();
     if let Some(pod) = &mut template.spec {
-        (pod.hostname, pod.subdomain) = (None, None);
+        pod.hostname = None;
+        pod.subdomain = None;
         let claims = list(&spec.volume_claim_templates).iter();
-        let claims: BTreeSet<&str> = claims.map(|claim| text(&claim.metadata.name)).collect();
-        let own = pod.volumes.take().into_iter().flatten();
-        let own = own.filter(|volume| !claims.contains(volume.name.as_str()));
-        pod.volumes = Some(claims.iter().copied().map(claim_volume).chain(own).collect());
+        let claim_names: BTreeSet<&str> = claims.map(|claim| text(&claim.metadata.name)).collect();
+        let claim_volumes = claim_names.iter().copied().map(volume_for_claim);
+        let template_volumes = pod.volumes.take().into_iter().flatten();
+        let other_volumes =
+            template_volumes.filter(|volume| !claim_names.contains(volume.name.as_str()));
+        pod.volumes = Some(claim_volumes.chain(other_volumes).collect());
     }
-    selected_template(errors, &template, &spec.selector, "StatefulSet");
+    validate_selector_and_template(errors, &template, &spec.selector, "StatefulSet");
 }
 
-fn claim_volume(name: &str) -> Volume {
+fn volume_for_claim(name: &str) -> Volume {
     let claim = PersistentVolumeClaimVolumeSource { claim_name: name.to_owned(), read_only: None };
     Volume { name: name.to_owned(), persistent_volume_claim: Some(claim), ..Default::default() }
 }
@@ -214,10 +239,10 @@ static PRINTER: Printer = Printer {
         IMAGES,
     ],
     row: |object, now| {
-        let (names, images) = containers(&object["spec"]["template"]);
+        let (names, images) = container_names_and_images(&object["spec"]["template"]);
         vec![
             table::name(object),
-            ready_of_wanted(object).into(),
+            format_ready_replicas(object).into(),
             table::age(object, now),
             names.into(),
             images.into(),
@@ -230,7 +255,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::kinds::apps::tests::minimal;
+    use crate::kinds::apps::tests::minimal_workload;
     use crate::kinds::testing::{Kind, row};
 
     #[test]
@@ -243,7 +268,7 @@ mod tests {
             },
         }))
         .unwrap();
-        default(&mut object);
+        set_defaults(&mut object);
         let spec = serde_json::to_value(object.spec).unwrap();
         assert_eq!(
             spec["updateStrategy"],
@@ -260,8 +285,8 @@ mod tests {
 
     #[test]
     fn validation() {
-        let kind = Kind::<StatefulSet> { minimal: minimal(), default };
-        kind.creates(&[
+        let kind = Kind::<StatefulSet> { minimal: minimal_workload(), default: set_defaults };
+        kind.assert_create_cases(&[
             ("/metadata/name", json!("a.b"), &["metadata.name: Invalid: must not contain dots"]),
             ("/spec/podManagementPolicy", json!("x"), &["spec.podManagementPolicy: Invalid: must be 'OrderedReady' or 'Parallel'"]),
             ("/spec/updateStrategy", json!({"type": "x"}), &["spec.updateStrategy: Invalid: must be 'RollingUpdate' or 'OnDelete'"]),
@@ -282,7 +307,7 @@ mod tests {
             "spec": {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}},
         }]);
         let mounts = json!([{"name": "data", "mountPath": "/data"}]);
-        kind.creates_with(
+        kind.assert_create_errors(
             &[
                 ("/spec/volumeClaimTemplates", claim),
                 ("/spec/template/spec/containers/0/volumeMounts", mounts),
@@ -290,7 +315,7 @@ mod tests {
             &[],
         );
         let forbidden = "spec: Forbidden: updates to statefulset spec for fields other than 'replicas', 'ordinals', 'template', 'updateStrategy', 'revisionHistoryLimit', 'persistentVolumeClaimRetentionPolicy' and 'minReadySeconds' are forbidden";
-        kind.updates(
+        kind.assert_update_cases(
             Part::Main,
             &[
                 ("/spec/replicas", json!(3), &[]),

@@ -16,7 +16,10 @@ pub(crate) const ENTRIES: &[Resource] = &[
         plural: "localsubjectaccessreviews",
         singular: "localsubjectaccessreview",
         verbs: &["create"],
-        behaviour: &Typed { validate: Some(validate::local), ..Typed::PLAIN },
+        behaviour: &Typed {
+            validate: Some(validate::errors_in_local_subject_review),
+            ..Typed::PLAIN
+        },
         ..AUTHORIZATION
     },
     Resource {
@@ -25,7 +28,10 @@ pub(crate) const ENTRIES: &[Resource] = &[
         singular: "selfsubjectaccessreview",
         namespaced: false,
         verbs: &["create"],
-        behaviour: &Typed { validate: Some(validate::own), ..Typed::PLAIN },
+        behaviour: &Typed {
+            validate: Some(validate::errors_in_self_subject_review),
+            ..Typed::PLAIN
+        },
         ..AUTHORIZATION
     },
     Resource {
@@ -43,7 +49,7 @@ pub(crate) const ENTRIES: &[Resource] = &[
         singular: "subjectaccessreview",
         namespaced: false,
         verbs: &["create"],
-        behaviour: &Typed { validate: Some(validate::subject), ..Typed::PLAIN },
+        behaviour: &Typed { validate: Some(validate::errors_in_subject_review), ..Typed::PLAIN },
         ..AUTHORIZATION
     },
 ];

@@ -8,7 +8,7 @@ use crate::catalogue::subresources::status;
 use crate::catalogue::{Part, Resource, Rules, Typed, Validate};
 use crate::field::{Errors, Path, SPEC, fill, fill_text, json, or_default, text};
 use crate::kinds::batch::job::spec;
-use crate::table::template::{templated, with_template};
+use crate::table::template::{append_template_cells, templated};
 use crate::table::{self, Column, NONE, Printer};
 use crate::untyped::items;
 use crate::validation::cron::Schedule;
@@ -23,7 +23,7 @@ pub(crate) const ENTRY: Resource = Resource {
     categories: &["all"],
     subresources: &[status("CronJob", "batch", "v1")],
     behaviour: &Typed::<CronJob> {
-        default: Some(default),
+        default: Some(set_defaults),
         rules: Rules::FULL,
         printer: &PRINTER,
         ..Typed::validated()
@@ -32,44 +32,44 @@ pub(crate) const ENTRY: Resource = Resource {
 };
 
 /// Fills in a CronJob. The job template gets few defaults, since created Jobs get their own.
-fn default(job: &mut CronJob) {
-    let spec = job.spec.get_or_insert_default();
+fn set_defaults(cron_job: &mut CronJob) {
+    let spec = cron_job.spec.get_or_insert_default();
     fill_text(&mut spec.concurrency_policy, "Allow");
     fill(&mut spec.suspend, false);
     fill(&mut spec.successful_jobs_history_limit, 3);
     fill(&mut spec.failed_jobs_history_limit, 1);
-    spec::default(spec.job_template.spec.get_or_insert_default());
+    spec::set_shared_defaults(spec.job_template.spec.get_or_insert_default());
 }
 
 /// Longest name, as names of created Jobs get a suffix of eleven characters.
-const CRON_NAME_MAX: usize = 52;
+const MAX_NAME_LENGTH: usize = 52;
 
 impl Validate for CronJob {
     fn validate(errors: &mut Errors, job: &Self) {
         let name = text(&job.metadata.name);
-        if name.len() > CRON_NAME_MAX {
-            let detail = format!("must be no more than {CRON_NAME_MAX} characters");
+        if name.len() > MAX_NAME_LENGTH {
+            let detail = format!("must be no more than {MAX_NAME_LENGTH} characters");
             errors.invalid(&Path::root("metadata.name"), name, detail);
         }
-        cron_job_spec(errors, &or_default(&job.spec));
+        validate_spec(errors, &or_default(&job.spec));
     }
 
     fn validate_update(errors: &mut Errors, new: &Self, _: &Self, part: Part) {
         if part != Part::Status {
-            cron_job_spec(errors, &or_default(&new.spec));
+            validate_spec(errors, &or_default(&new.spec));
         }
     }
 }
 
-fn cron_job_spec(errors: &mut Errors, spec: &CronJobSpec) {
+fn validate_spec(errors: &mut Errors, spec: &CronJobSpec) {
     let path = SPEC.child("schedule");
     if spec.schedule.is_empty() {
         errors.required(&path, "");
     } else {
-        schedule(errors, spec, &path);
+        validate_schedule(errors, spec, &path);
     }
     if let Some(zone) = &spec.time_zone {
-        time_zone(errors, zone, &SPEC.child("timeZone"));
+        validate_time_zone(errors, zone, &SPEC.child("timeZone"));
     }
     if let Some(seconds) = spec.starting_deadline_seconds {
         errors.non_negative(&SPEC.child("startingDeadlineSeconds"), seconds);
@@ -86,10 +86,10 @@ fn cron_job_spec(errors: &mut Errors, spec: &CronJobSpec) {
             ("failedJobsHistoryLimit", spec.failed_jobs_history_limit),
         ],
     );
-    job_template(errors, &spec.job_template, &SPEC.child("jobTemplate"));
+    validate_job_template(errors, &spec.job_template, &SPEC.child("jobTemplate"));
 }
 
-fn job_template(errors: &mut Errors, template: &JobTemplateSpec, path: &Path<'_>) {
+fn validate_job_template(errors: &mut Errors, template: &JobTemplateSpec, path: &Path<'_>) {
     let path = path.child("spec");
     let spec = or_default(&template.spec);
     if spec.selector.is_some() {
@@ -99,10 +99,10 @@ fn job_template(errors: &mut Errors, template: &JobTemplateSpec, path: &Path<'_>
     if spec.manual_selector == Some(true) {
         errors.not_supported(&path.child("manualSelector"), true, &["nil", "false"]);
     }
-    spec::validate(errors, &spec, &path);
+    spec::validate_job_spec(errors, &spec, &path);
 }
 
-fn schedule(errors: &mut Errors, spec: &CronJobSpec, path: &Path<'_>) {
+fn validate_schedule(errors: &mut Errors, spec: &CronJobSpec, path: &Path<'_>) {
     let text = spec.schedule.as_str();
     if let Err(error) = Schedule::parse(text) {
         errors.invalid(path, text, error.to_string());
@@ -117,7 +117,7 @@ fn schedule(errors: &mut Errors, spec: &CronJobSpec, path: &Path<'_>) {
     }
 }
 
-fn time_zone(errors: &mut Errors, zone: &str, path: &Path<'_>) {
+fn validate_time_zone(errors: &mut Errors, zone: &str, path: &Path<'_>) {
     if zone.is_empty() {
         errors.invalid(path, zone, "timeZone must be nil or non-empty string");
     } else if zone.eq_ignore_ascii_case("local") {
@@ -140,9 +140,9 @@ static PRINTER: Printer = Printer {
     row: |object, now| {
         let spec = &object["spec"];
         let status = &object["status"];
-        let last = match &status["lastScheduleTime"] {
+        let last_schedule = match &status["lastScheduleTime"] {
             Value::Null => NONE.to_owned(),
-            time => table::since(time, now),
+            time => table::format_time_since(time, now),
         };
         let suspended = if spec["suspend"] == true { "True" } else { "False" };
         let cells = vec![
@@ -151,10 +151,10 @@ static PRINTER: Printer = Printer {
             table::text_or(&spec["timeZone"], NONE).into(),
             suspended.into(),
             items(&status["active"]).len().into(),
-            last.into(),
+            last_schedule.into(),
             table::age(object, now),
         ];
-        with_template(cells, &spec["jobTemplate"]["spec"])
+        append_template_cells(cells, &spec["jobTemplate"]["spec"])
     },
 };
 
@@ -178,9 +178,9 @@ mod tests {
                     }}}},
                 },
             }),
-            default,
+            default: set_defaults,
         };
-        kind.creates(&[
+        kind.assert_create_cases(&[
             ("/metadata/name", json!("x".repeat(53)), &["metadata.name: Invalid: must be no more than 52 characters"]),
             ("/spec/schedule", json!(""), &["spec.schedule: Required"]),
             ("/spec/schedule", json!("@daily"), &[]),
@@ -201,7 +201,7 @@ mod tests {
                 &["spec.jobTemplate.spec.template.spec.restartPolicy: Required: valid values: \"OnFailure\", \"Never\""],
             ),
         ]);
-        kind.updates(
+        kind.assert_update_cases(
             Part::Main,
             &[
                 ("/spec/suspend", json!(true), &[]),

@@ -11,7 +11,7 @@ use k8s_openapi::api::certificates::v1::{
 };
 use serde_json::Value;
 
-use crate::catalogue::subresources::{STATUS_VERBS, status, sub};
+use crate::catalogue::subresources::{STATUS_VERBS, new_subresource, status};
 use crate::catalogue::{Part, Resource, Rules, Typed, Validate};
 use crate::conditions;
 use crate::field::{Errors, IMMUTABLE, Path, SPEC, json, list, or_default};
@@ -19,10 +19,10 @@ use crate::table::{self, AGE, Column, NAME, NONE, Printer};
 use crate::validation::{MetaRules, condition, names};
 
 /// Shortest lifetime of a certificate that can be requested, in seconds.
-const SHORTEST_SECONDS: i32 = 600;
+const MIN_EXPIRATION_SECONDS: i32 = 600;
 
 /// Longest name of a signer: `DOMAIN/NAMESPACE.NAME`.
-const MAX_SIGNER: usize = 571;
+const MAX_SIGNER_NAME_LENGTH: usize = 571;
 
 pub(crate) const ENTRIES: &[Resource] = &[ENTRY];
 
@@ -34,7 +34,13 @@ const ENTRY: Resource = Resource {
     short_names: &["csr"],
     namespaced: false,
     subresources: &[
-        sub("approval", "CertificateSigningRequest", "certificates.k8s.io", "v1", STATUS_VERBS),
+        new_subresource(
+            "approval",
+            "CertificateSigningRequest",
+            "certificates.k8s.io",
+            "v1",
+            STATUS_VERBS,
+        ),
         status("CertificateSigningRequest", "certificates.k8s.io", "v1"),
     ],
     behaviour: &Typed::<CertificateSigningRequest> {
@@ -47,12 +53,15 @@ const ENTRY: Resource = Resource {
 };
 
 /// Keeps an approval or denial as it is: a signer that writes the status cannot reword it.
-pub(crate) fn keep_decision(new: &mut Value, old: &Value) {
-    let given = new.pointer_mut("/status/conditions").and_then(Value::as_array_mut);
-    let is_decision = |it: &&Value| it["type"] == "Approved" || it["type"] == "Denied";
+pub(crate) fn preserve_approval_condition(new: &mut Value, old: &Value) {
+    let new_conditions = new.pointer_mut("/status/conditions").and_then(Value::as_array_mut);
+    let is_decision =
+        |condition: &&Value| condition["type"] == "Approved" || condition["type"] == "Denied";
     let Some(decision) = conditions::of(&old["status"]).iter().find(is_decision) else { return };
-    if let Some(same) = given.into_iter().flatten().find(|it| it["type"] == decision["type"]) {
-        same.clone_from(decision);
+    if let Some(new_decision) =
+        new_conditions.into_iter().flatten().find(|condition| condition["type"] == decision["type"])
+    {
+        new_decision.clone_from(decision);
     }
 }
 
@@ -60,7 +69,7 @@ impl Validate for CertificateSigningRequest {
     const META: MetaRules = MetaRules::cluster(names::path_segment_name);
 
     fn validate(errors: &mut Errors, request: &Self) {
-        spec_rules(errors, &request.spec);
+        validate_spec(errors, &request.spec);
     }
 
     /// Checks an update of a CertificateSigningRequest: the spec is immutable, and an
@@ -71,34 +80,36 @@ impl Validate for CertificateSigningRequest {
         }
         let new = or_default(&new.status);
         let old = or_default(&old.status);
-        let now = list(&new.conditions);
-        let before = list(&old.conditions);
-        approval_is_final(errors, now, before, part);
-        conditions(errors, now);
-        if certificate(&old).is_some() && certificate(&new) != certificate(&old) {
+        let new_conditions = list(&new.conditions);
+        let old_conditions = list(&old.conditions);
+        validate_final_conditions(errors, new_conditions, old_conditions, part);
+        validate_conditions(errors, new_conditions);
+        if issued_certificate(&old).is_some()
+            && issued_certificate(&new) != issued_certificate(&old)
+        {
             let detail = "updates may not modify existing certificate data";
             errors.forbidden(&Path::root("status.certificate"), detail);
         }
     }
 }
 
-fn spec_rules(errors: &mut Errors, spec: &CertificateSigningRequestSpec) {
+fn validate_spec(errors: &mut Errors, spec: &CertificateSigningRequestSpec) {
     // The API server parses the request and verifies its signature.
     if !String::from_utf8_lossy(&spec.request.0).contains("-----BEGIN CERTIFICATE REQUEST-----") {
         let detail = "PEM block type must be CERTIFICATE REQUEST";
         errors.invalid(&SPEC.child("request"), json(&spec.request), detail);
     }
-    usages(errors, list(&spec.usages), &SPEC.child("usages"));
-    signer_name(errors, &spec.signer_name, &SPEC.child("signerName"));
+    validate_key_usages(errors, list(&spec.usages), &SPEC.child("usages"));
+    validate_signer_name(errors, &spec.signer_name, &SPEC.child("signerName"));
     if let Some(seconds) = spec.expiration_seconds
-        && seconds < SHORTEST_SECONDS
+        && seconds < MIN_EXPIRATION_SECONDS
     {
         let detail = "may not specify a duration less than 600 seconds (10 minutes)";
         errors.invalid(&SPEC.child("expirationSeconds"), seconds, detail);
     }
 }
 
-fn usages(errors: &mut Errors, usages: &[String], path: &Path<'_>) {
+fn validate_key_usages(errors: &mut Errors, usages: &[String], path: &Path<'_>) {
     const KNOWN: [&str; 23] = [
         "any",
         "cert sign",
@@ -137,7 +148,7 @@ fn usages(errors: &mut Errors, usages: &[String], path: &Path<'_>) {
     }
 }
 
-fn signer_name(errors: &mut Errors, signer: &str, path: &Path<'_>) {
+fn validate_signer_name(errors: &mut Errors, signer: &str, path: &Path<'_>) {
     if signer.is_empty() {
         return errors.required(path, "");
     }
@@ -145,8 +156,8 @@ fn signer_name(errors: &mut Errors, signer: &str, path: &Path<'_>) {
         let detail = "the legacy signerName is not allowed via this API version";
         return errors.invalid(path, signer, detail);
     }
-    if signer.len() > MAX_SIGNER {
-        return errors.too_long(path, MAX_SIGNER);
+    if signer.len() > MAX_SIGNER_NAME_LENGTH {
+        return errors.too_long(path, MAX_SIGNER_NAME_LENGTH);
     }
     match signer.split_once('/').filter(|(_, name)| !name.contains('/')) {
         None => {
@@ -156,9 +167,10 @@ fn signer_name(errors: &mut Errors, signer: &str, path: &Path<'_>) {
         }
         Some((domain, name)) => {
             errors.max_bytes(path, domain.len(), 253);
-            let labels = domain.split('.').flat_map(names::dns1123_label);
-            let broken = labels.chain(name.split('.').flat_map(names::dns1123_subdomain));
-            errors.invalid_each(path, signer, broken.take(1).collect());
+            let domain_problems = domain.split('.').flat_map(names::dns1123_label);
+            let problems =
+                domain_problems.chain(name.split('.').flat_map(names::dns1123_subdomain));
+            errors.invalid_each(path, signer, problems.take(1).collect());
             if !domain.contains('.') {
                 let detail = "should be a domain with at least two segments separated by dots";
                 errors.invalid(path, signer, detail);
@@ -170,15 +182,15 @@ fn signer_name(errors: &mut Errors, signer: &str, path: &Path<'_>) {
 /// Approval and denial are final. They can be set only through the subresource
 /// `approval`, which needs its own permission. `Failed` can be set through
 /// `status`, too.
-fn approval_is_final(
+fn validate_final_conditions(
     errors: &mut Errors,
-    now: &[CertificateSigningRequestCondition],
-    before: &[CertificateSigningRequestCondition],
+    new_conditions: &[CertificateSigningRequestCondition],
+    old_conditions: &[CertificateSigningRequestCondition],
     part: Part,
 ) {
     let path = Path::root("status.conditions");
     for kind in ["Approved", "Denied", "Failed"] {
-        match (has(before, kind), has(now, kind)) {
+        match (has_condition(old_conditions, kind), has_condition(new_conditions, kind)) {
             (true, false) => {
                 let detail = format!("updates may not remove a condition of type {kind:?}");
                 errors.forbidden(&path, detail);
@@ -192,9 +204,9 @@ fn approval_is_final(
     }
 }
 
-fn conditions(errors: &mut Errors, conditions: &[CertificateSigningRequestCondition]) {
+fn validate_conditions(errors: &mut Errors, conditions: &[CertificateSigningRequestCondition]) {
     let path = Path::root("status.conditions");
-    if has(conditions, "Approved") && has(conditions, "Denied") {
+    if has_condition(conditions, "Approved") && has_condition(conditions, "Denied") {
         let detail = "Approved and Denied conditions are mutually exclusive";
         errors.invalid(&path, json(conditions), detail);
     }
@@ -212,12 +224,12 @@ fn conditions(errors: &mut Errors, conditions: &[CertificateSigningRequestCondit
     }
 }
 
-fn has(conditions: &[CertificateSigningRequestCondition], kind: &str) -> bool {
+fn has_condition(conditions: &[CertificateSigningRequestCondition], kind: &str) -> bool {
     conditions::find(conditions, kind).is_some()
 }
 
 /// The issued certificate; `None` if it is empty.
-fn certificate(status: &CertificateSigningRequestStatus) -> Option<&[u8]> {
+fn issued_certificate(status: &CertificateSigningRequestStatus) -> Option<&[u8]> {
     status.certificate.as_ref().map(|bytes| bytes.0.as_slice()).filter(|bytes| !bytes.is_empty())
 }
 
@@ -241,20 +253,20 @@ static PRINTER: Printer = Printer {
             table::text_or(&spec["signerName"], NONE).into(),
             table::text_or(&spec["username"], "").into(),
             duration.into(),
-            request_status(object).into(),
+            format_request_status(object).into(),
         ]
     },
 };
 
-fn request_status(request: &Value) -> String {
-    let has = |kind: &str| table::condition(request, kind).is_some();
+fn format_request_status(request: &Value) -> String {
+    let has_condition_type = |kind: &str| table::condition(request, kind).is_some();
     let mut parts = Vec::new();
-    match (has("Approved"), has("Denied")) {
+    match (has_condition_type("Approved"), has_condition_type("Denied")) {
         (_, true) => parts.push("Denied"),
         (true, false) => parts.push("Approved"),
         (false, false) => parts.push("Pending"),
     }
-    if has("Failed") {
+    if has_condition_type("Failed") {
         parts.push("Failed");
     }
     if !table::text_or(&request["status"]["certificate"], "").is_empty() {

@@ -16,7 +16,7 @@ fn validation() {
         }),
         default: |_| {},
     };
-    kind.creates(&[
+    kind.assert_create_cases(&[
         (
             "/spec/request",
             json!("eA=="),
@@ -37,7 +37,7 @@ fn validation() {
         ),
     ]);
     let approved = json!({"conditions": [{"type": "Approved", "status": "True"}]});
-    kind.updates(
+    kind.assert_update_cases(
         Part::Other("approval"),
         &[
             ("/status", approved.clone(), &[]),
@@ -48,7 +48,7 @@ fn validation() {
             ),
         ],
     );
-    kind.updates(
+    kind.assert_update_cases(
         Part::Status,
         &[(
             "/status",
@@ -56,12 +56,12 @@ fn validation() {
             &["status.conditions: Forbidden: updates may not add a condition of type \"Approved\""],
         )],
     );
-    kind.updates_from(
+    kind.assert_update_cases_from(
         &[("/status", approved)],
         Part::Status,
         &[("/status", json!({}), &["status.conditions: Forbidden: updates may not remove a condition of type \"Approved\""])],
     );
-    kind.updates(
+    kind.assert_update_cases(
         Part::Main,
         &[("/spec/usages", json!(["any"]), &["spec: Invalid: field is immutable"])],
     );

@@ -59,7 +59,7 @@ mod tests {
             minimal: json!({"metadata": {"name": "n1", "namespace": "kube-node-lease"}, "spec": {"leaseDurationSeconds": 40}}),
             default: |_| {},
         };
-        kind.creates(&[
+        kind.assert_create_cases(&[
             (
                 "/spec/leaseDurationSeconds",
                 json!(0),

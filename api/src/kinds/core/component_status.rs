@@ -26,12 +26,18 @@ static PRINTER: Printer = Printer {
     ],
     row: |object, _| {
         let healthy = conditions::find(conditions::of(object), "Healthy");
-        let field = |name: &str| healthy.map_or("", |healthy| table::text_or(&healthy[name], ""));
-        let status = match field("status") {
+        let condition_field =
+            |name: &str| healthy.map_or("", |healthy| table::text_or(&healthy[name], ""));
+        let status = match condition_field("status") {
             "True" => "Healthy",
             "False" => "Unhealthy",
             _ => "Unknown",
         };
-        vec![table::name(object), status.into(), field("message").into(), field("error").into()]
+        vec![
+            table::name(object),
+            status.into(),
+            condition_field("message").into(),
+            condition_field("error").into(),
+        ]
     },
 };

@@ -19,49 +19,49 @@ pub(crate) const ENTRY: Resource = Resource {
 
 /// Limit for all values of an object together.
 pub(super) const MAX_BYTES: usize = 1024 * 1024;
-pub(super) const IMMUTABLE: &str = "field is immutable when `immutable` is set";
+pub(super) const IMMUTABLE_OBJECT_MESSAGE: &str = "field is immutable when `immutable` is set";
 
 impl Validate for ConfigMap {
     fn validate(errors: &mut Errors, map: &Self) {
-        let data = Path::root("data");
-        let binary = Path::root("binaryData");
-        let mut bytes = 0;
+        let data_path = Path::root("data");
+        let binary_data_path = Path::root("binaryData");
+        let mut total_bytes = 0;
         for (key, value) in map.data.iter().flatten() {
-            errors.format(&data.key(key), key, names::config_key);
+            errors.format(&data_path.key(key), key, names::config_key);
             if map.binary_data.as_ref().is_some_and(|binary| binary.contains_key(key)) {
                 let detail = "duplicate of key present in binaryData";
-                errors.invalid(&data.key(key), key.as_str(), detail);
+                errors.invalid(&data_path.key(key), key.as_str(), detail);
             }
-            bytes += value.len();
+            total_bytes += value.len();
         }
         for (key, value) in map.binary_data.iter().flatten() {
-            errors.format(&binary.key(key), key, names::config_key);
-            bytes += value.0.len();
+            errors.format(&binary_data_path.key(key), key, names::config_key);
+            total_bytes += value.0.len();
         }
         // Upstream leaves the path empty: it is the sum that is too much.
-        errors.max_bytes(&Path::root(""), bytes, MAX_BYTES);
+        errors.max_bytes(&Path::root(""), total_bytes, MAX_BYTES);
     }
 
     /// Checks an update of a ConfigMap. Immutable ones cannot change.
     fn validate_update(errors: &mut Errors, new: &Self, old: &Self, _: Part) {
         if old.immutable == Some(true) {
-            stays_immutable(errors, new.immutable);
+            reject_unsetting_immutable(errors, new.immutable);
             if new.data.iter().flatten().ne(old.data.iter().flatten()) {
-                errors.forbidden(&Path::root("data"), IMMUTABLE);
+                errors.forbidden(&Path::root("data"), IMMUTABLE_OBJECT_MESSAGE);
             }
-            let new = new.binary_data.iter().flatten();
-            let old = old.binary_data.iter().flatten();
-            if new.ne(old) {
-                errors.forbidden(&Path::root("binaryData"), IMMUTABLE);
+            let new_binary_data = new.binary_data.iter().flatten();
+            let old_binary_data = old.binary_data.iter().flatten();
+            if new_binary_data.ne(old_binary_data) {
+                errors.forbidden(&Path::root("binaryData"), IMMUTABLE_OBJECT_MESSAGE);
             }
         }
         Self::validate(errors, new);
     }
 }
 
-pub(super) fn stays_immutable(errors: &mut Errors, immutable: Option<bool>) {
+pub(super) fn reject_unsetting_immutable(errors: &mut Errors, immutable: Option<bool>) {
     if immutable != Some(true) {
-        errors.forbidden(&Path::root("immutable"), IMMUTABLE);
+        errors.forbidden(&Path::root("immutable"), IMMUTABLE_OBJECT_MESSAGE);
     }
 }
 
@@ -70,13 +70,13 @@ pub(super) static PRINTER: Printer = Printer {
     row: |object, now| {
         vec![
             table::name(object),
-            (keys(&object["data"]) + keys(&object["binaryData"])).into(),
+            (count_keys(&object["data"]) + count_keys(&object["binaryData"])).into(),
             table::age(object, now),
         ]
     },
 };
 
-pub(super) fn keys(map: &Value) -> usize {
+pub(super) fn count_keys(map: &Value) -> usize {
     map.as_object().map_or(0, serde_json::Map::len)
 }
 
@@ -93,7 +93,7 @@ mod tests {
             minimal: json!({"metadata": {"name": "m", "namespace": "dev"}, "data": {"a": "1"}}),
             default: |_| {},
         };
-        kind.creates(&[
+        kind.assert_create_cases(&[
             (
                 "/data/..~1x",
                 json!("1"),
@@ -113,9 +113,9 @@ mod tests {
                 &[": TooLong: may not be more than 1048576 bytes"],
             ),
         ]);
-        let frozen = [("/immutable", json!(true))];
-        kind.updates_from(
-            &frozen,
+        let immutable = [("/immutable", json!(true))];
+        kind.assert_update_cases_from(
+            &immutable,
             Part::Main,
             &[
                 ("/metadata/labels", json!({"a": "b"}), &[]),

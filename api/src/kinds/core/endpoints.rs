@@ -4,10 +4,10 @@ use k8s_openapi::api::core::v1::{EndpointAddress, EndpointPort, EndpointSubset, 
 
 use crate::catalogue::{Resource, Typed, Validate};
 use crate::field::{Errors, Path, fill_text, list, text};
-use crate::kinds::discovery::reachable_ip;
+use crate::kinds::discovery::validate_endpoint_ip;
 use crate::table::{self, AGE, Column, NAME, NONE, Printer};
 use crate::untyped::items;
-use crate::validation::lists::each;
+use crate::validation::lists::validate_each;
 use crate::validation::names;
 use crate::warnings;
 
@@ -20,14 +20,14 @@ pub(crate) const ENTRY: Resource = Resource {
     deprecated: Some("v1 Endpoints is deprecated in v1.33+; use discovery.k8s.io/v1 EndpointSlice"),
     short_names: &["ep"],
     behaviour: &Typed::<Endpoints> {
-        default: Some(default),
+        default: Some(set_defaults),
         printer: &PRINTER,
         ..Typed::validated()
     },
     ..Resource::BASE
 };
 
-fn default(endpoints: &mut Endpoints) {
+fn set_defaults(endpoints: &mut Endpoints) {
     for subset in endpoints.subsets.iter_mut().flatten() {
         for port in subset.ports.iter_mut().flatten() {
             fill_text(&mut port.protocol, "TCP");
@@ -37,32 +37,32 @@ fn default(endpoints: &mut Endpoints) {
 
 impl Validate for Endpoints {
     fn validate(errors: &mut Errors, endpoints: &Self) {
-        subsets(errors, list(&endpoints.subsets));
+        validate_subsets(errors, list(&endpoints.subsets));
     }
 }
 
-fn subsets(errors: &mut Errors, subsets: &[EndpointSubset]) {
+fn validate_subsets(errors: &mut Errors, subsets: &[EndpointSubset]) {
     let path = Path::root("subsets");
     for (index, subset) in subsets.iter().enumerate() {
         let path = path.index(index);
         let ready = list(&subset.addresses);
-        let waiting = list(&subset.not_ready_addresses);
-        if ready.is_empty() && waiting.is_empty() {
+        let not_ready = list(&subset.not_ready_addresses);
+        if ready.is_empty() && not_ready.is_empty() {
             errors.required(&path, "must specify `addresses` or `notReadyAddresses`");
         }
-        for (field, addresses) in [("addresses", ready), ("notReadyAddresses", waiting)] {
-            each(errors, addresses, &path.child(field), endpoint_address);
+        for (field, addresses) in [("addresses", ready), ("notReadyAddresses", not_ready)] {
+            validate_each(errors, addresses, &path.child(field), validate_endpoint_address);
         }
         let ports = list(&subset.ports);
         let path = path.child("ports");
         for (index, port) in ports.iter().enumerate() {
-            endpoint_port(errors, port, ports.len() > 1, &path.index(index));
+            validate_endpoint_port(errors, port, ports.len() > 1, &path.index(index));
         }
     }
 }
 
-fn endpoint_address(errors: &mut Errors, address: &EndpointAddress, path: &Path<'_>) {
-    reachable_ip(errors, &address.ip, &path.child("ip"));
+fn validate_endpoint_address(errors: &mut Errors, address: &EndpointAddress, path: &Path<'_>) {
+    validate_endpoint_ip(errors, &address.ip, &path.child("ip"));
     let hostname = text(&address.hostname);
     errors.optional_format(&path.child("hostname"), hostname, names::dns1123_label);
     if let Some(node) = &address.node_name {
@@ -70,7 +70,12 @@ fn endpoint_address(errors: &mut Errors, address: &EndpointAddress, path: &Path<
     }
 }
 
-fn endpoint_port(errors: &mut Errors, port: &EndpointPort, needs_name: bool, path: &Path<'_>) {
+fn validate_endpoint_port(
+    errors: &mut Errors,
+    port: &EndpointPort,
+    needs_name: bool,
+    path: &Path<'_>,
+) {
     let name = text(&port.name);
     if !name.is_empty() {
         errors.format(&path.child("name"), name, names::dns1123_label);
@@ -88,23 +93,31 @@ fn endpoint_port(errors: &mut Errors, port: &EndpointPort, needs_name: bool, pat
 static PRINTER: Printer = Printer {
     columns: &[NAME, Column::text("Endpoints", "Addresses and ports."), AGE],
     row: |object, now| {
-        let mut all = Vec::new();
+        let mut endpoints = Vec::new();
         for subset in items(&object["subsets"]) {
-            let addresses =
-                || items(&subset["addresses"]).iter().map(|a| table::text_or(&a["ip"], ""));
+            let addresses = || {
+                items(&subset["addresses"]).iter().map(|address| table::text_or(&address["ip"], ""))
+            };
             for port in items(&subset["ports"]) {
-                all.extend(addresses().map(|ip| host_port(ip, table::number(&port["port"]))));
+                endpoints.extend(
+                    addresses()
+                        .map(|ip| join_ip_and_port(ip, table::integer_or_zero(&port["port"]))),
+                );
             }
             if items(&subset["ports"]).is_empty() {
-                all.extend(addresses().map(str::to_owned));
+                endpoints.extend(addresses().map(str::to_owned));
             }
         }
-        vec![table::name(object), table::some_of(&all, 3, NONE).into(), table::age(object, now)]
+        vec![
+            table::name(object),
+            table::join_at_most(&endpoints, 3, NONE).into(),
+            table::age(object, now),
+        ]
     },
 };
 
 /// Address and port, with brackets around IPv6 addresses.
-fn host_port(ip: &str, port: i64) -> String {
+fn join_ip_and_port(ip: &str, port: i64) -> String {
     if ip.contains(':') { format!("[{ip}]:{port}") } else { format!("{ip}:{port}") }
 }
 
@@ -123,9 +136,9 @@ mod tests {
                 "metadata": {"name": "web", "namespace": "dev"},
                 "subsets": [{"addresses": [{"ip": "10.244.0.5"}], "ports": [{"port": 80}]}],
             }),
-            default,
+            default: set_defaults,
         };
-        kind.creates(&[
+        kind.assert_create_cases(&[
             ("/subsets/0/addresses", json!([]), &["subsets[0]: Required: must specify `addresses` or `notReadyAddresses`"]),
             (
                 "/subsets/0/addresses",
@@ -139,7 +152,7 @@ mod tests {
             ),
             ("/subsets/0/ports", json!([{"port": 1}, {"port": 0, "name": "a"}]), &["subsets[0].ports[0].name: Required", "subsets[0].ports[1].port: Invalid"]),
         ]);
-        kind.updates(Part::Main, &[("/subsets", json!([]), &[])]);
+        kind.assert_update_cases(Part::Main, &[("/subsets", json!([]), &[])]);
     }
 
     #[test]

@@ -16,14 +16,14 @@ pub(crate) const ENTRY: Resource = Resource {
     short_names: &["ev"],
     behaviour: &Typed::<Event> {
         printer: &PRINTER,
-        selectable: EVENT_FIELDS,
+        selectable: SELECTABLE_FIELDS,
         ..Typed::validated()
     },
     ..Resource::BASE
 };
 
 /// Fields by which events can be selected.
-const EVENT_FIELDS: &[&str] = &[
+const SELECTABLE_FIELDS: &[&str] = &[
     "involvedObject.apiVersion",
     "involvedObject.fieldPath",
     "involvedObject.kind",
@@ -43,21 +43,21 @@ impl Validate for Event {
 
     /// Checks an Event. One with an `eventTime` is of the newer style, which asks for more.
     fn validate(errors: &mut Errors, event: &Self) {
-        let is_newer = event.event_time.is_some();
+        let is_new_format = event.event_time.is_some();
         let namespace = text(&event.metadata.namespace);
-        let about = text(&event.involved_object.namespace);
-        let is_at_home = match about {
-            "" => namespace == "default" || (is_newer && namespace == "kube-system"),
-            _ => is_newer || about == namespace,
+        let object_namespace = text(&event.involved_object.namespace);
+        let is_namespace_allowed = match object_namespace {
+            "" => namespace == "default" || (is_new_format && namespace == "kube-system"),
+            _ => is_new_format || object_namespace == namespace,
         };
-        if !is_at_home {
+        if !is_namespace_allowed {
             errors.invalid(
                 &Path::root("involvedObject.namespace"),
-                about,
+                object_namespace,
                 "does not match event.namespace",
             );
         }
-        if !is_newer {
+        if !is_new_format {
             return;
         }
         errors.required_format(
@@ -105,30 +105,31 @@ static PRINTER: Printer = Printer {
             "" => kind,
             name => format!("{kind}/{name}"),
         };
-        let or = |time: &'_ Value, otherwise: &'_ Value| {
-            if time.is_null() { otherwise.clone() } else { time.clone() }
+        let time_or = |time: &'_ Value, fallback: &'_ Value| {
+            if time.is_null() { fallback.clone() } else { time.clone() }
         };
-        let first = or(&object["firstTimestamp"], &object["eventTime"]);
+        let first_seen = time_or(&object["firstTimestamp"], &object["eventTime"]);
         let series = &object["series"];
-        let last = or(&series["lastObservedTime"], &or(&object["lastTimestamp"], &first));
+        let last_seen =
+            time_or(&series["lastObservedTime"], &time_or(&object["lastTimestamp"], &first_seen));
         let count =
             [&series["count"], &object["count"]].into_iter().find_map(Value::as_i64).unwrap_or(1);
         vec![
-            table::since(&last, now).into(),
+            table::format_time_since(&last_seen, now).into(),
             object["type"].clone(),
             object["reason"].clone(),
             target.into(),
             table::text_or(&involved["fieldPath"], "").into(),
-            event_source(object).into(),
+            format_event_source(object).into(),
             table::text_or(&object["message"], "").trim().into(),
-            table::since(&first, now).into(),
+            table::format_time_since(&first_seen, now).into(),
             count.max(1).into(),
             table::name(object),
         ]
     },
 };
 
-fn event_source(event: &Value) -> String {
+fn format_event_source(event: &Value) -> String {
     let source = &event["source"];
     let component =
         table::text_or(&source["component"], table::text_or(&event["reportingComponent"], ""));
@@ -160,7 +161,7 @@ mod tests {
             }),
             default: |_| {},
         };
-        kind.creates(&[
+        kind.assert_create_cases(&[
             (
                 "/involvedObject/namespace",
                 json!("other"),

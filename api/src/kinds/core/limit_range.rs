@@ -9,7 +9,7 @@ use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use crate::catalogue::{Resource, Typed, Validate};
 use crate::field::{Errors, Path, SPEC, fill_text, or_default, text};
 use crate::kinds::core::pod::resources::{self, ResourceList};
-use crate::kinds::core::resource_quota::is_standard;
+use crate::kinds::core::resource_quota::is_standard_quota_resource;
 use crate::quantity::Quantity as Amount;
 use crate::table::NAME_AND_CREATION;
 use crate::validation::names;
@@ -21,7 +21,7 @@ pub(crate) const ENTRY: Resource = Resource {
     created_by_update: true,
     short_names: &["limits"],
     behaviour: &Typed::<LimitRange> {
-        default: Some(default),
+        default: Some(set_defaults),
         prepare: Some(prepare),
         printer: &NAME_AND_CREATION,
         ..Typed::validated()
@@ -29,8 +29,8 @@ pub(crate) const ENTRY: Resource = Resource {
     ..Resource::BASE
 };
 
-fn default(range: &mut LimitRange) {
-    range.spec.iter_mut().flat_map(|spec| &mut spec.limits).for_each(limit_range_item);
+fn set_defaults(range: &mut LimitRange) {
+    range.spec.iter_mut().flat_map(|spec| &mut spec.limits).for_each(default_limit_item);
 }
 
 /// Names a LimitRange without a name after its UID. No other kind may lack one.
@@ -40,8 +40,8 @@ fn prepare(range: &mut LimitRange) {
 
 /// Fills in the limits of containers: the default limit is the maximum, and the
 /// default request is the default limit or else the minimum.
-fn limit_range_item(item: &mut LimitRangeItem) {
-    resources::round_up([
+fn default_limit_item(item: &mut LimitRangeItem) {
+    resources::round_up_to_millis([
         &mut item.min,
         &mut item.max,
         &mut item.default,
@@ -51,15 +51,15 @@ fn limit_range_item(item: &mut LimitRangeItem) {
     if item.type_ != "Container" {
         return;
     }
-    let add = |to: &mut Option<BTreeMap<String, Quantity>>,
-               from: Option<BTreeMap<String, Quantity>>| {
+    let copy_missing = |to: &mut Option<BTreeMap<String, Quantity>>,
+                        from: Option<BTreeMap<String, Quantity>>| {
         for (name, quantity) in from.into_iter().flatten() {
             to.get_or_insert_default().entry(name).or_insert(quantity);
         }
     };
-    add(&mut item.default, item.max.clone());
-    add(&mut item.default_request, item.default.clone());
-    add(&mut item.default_request, item.min.clone());
+    copy_missing(&mut item.default, item.max.clone());
+    copy_missing(&mut item.default_request, item.default.clone());
+    copy_missing(&mut item.default_request, item.min.clone());
 }
 
 impl Validate for LimitRange {
@@ -73,13 +73,13 @@ impl Validate for LimitRange {
             if !seen.insert(kind) {
                 errors.duplicate(&path.child("type"), kind);
             }
-            limit_item(errors, item, &path);
+            validate_limit_item(errors, item, &path);
         }
     }
 }
 
 /// Checks each resource: minimum ≤ default request ≤ default limit ≤ maximum.
-fn limit_item(errors: &mut Errors, item: &LimitRangeItem, path: &Path<'_>) {
+fn validate_limit_item(errors: &mut Errors, item: &LimitRangeItem, path: &Path<'_>) {
     let kind = item.type_.as_str();
     errors.format(&path.child("type"), kind, names::qualified_name);
     if !kind.contains('/') && !matches!(kind, "Pod" | "Container" | "PersistentVolumeClaim") {
@@ -89,35 +89,38 @@ fn limit_item(errors: &mut Errors, item: &LimitRangeItem, path: &Path<'_>) {
             "must be a standard limit type or fully qualified",
         );
     }
-    let sets = [
+    let resource_lists = [
         ("min", &item.min),
         ("defaultRequest", &item.default_request),
         ("default", &item.default),
         ("max", &item.max),
         ("maxLimitRequestRatio", &item.max_limit_request_ratio),
     ];
-    for (field, amounts) in sets {
+    for (field, amounts) in resource_lists {
         let path = path.child(field);
         if kind == "Pod" && matches!(field, "default" | "defaultRequest") && amounts.is_some() {
             errors.forbidden(&path, "may not be specified when `type` is 'Pod'");
         }
         for (name, _) in amounts.iter().flatten() {
-            resource_name(errors, kind, name, &path.key(name));
+            validate_resource_name(errors, kind, name, &path.key(name));
         }
     }
     if kind == "PersistentVolumeClaim" {
-        let has = |amounts: &Option<ResourceList>| {
+        let has_storage = |amounts: &Option<ResourceList>| {
             amounts.as_ref().is_some_and(|amounts| amounts.contains_key("storage"))
         };
-        if !has(&item.min) && !has(&item.max) {
+        if !has_storage(&item.min) && !has_storage(&item.max) {
             let detail = "either minimum or maximum storage value is required, but neither was \
                           provided";
             errors.required(path, detail);
         }
     }
-    let names = sets.iter().flat_map(|(_, amounts)| amounts.iter().flatten()).map(|(name, _)| name);
+    let names = resource_lists
+        .iter()
+        .flat_map(|(_, amounts)| amounts.iter().flatten())
+        .map(|(name, _)| name);
     let names: std::collections::BTreeSet<&String> = names.collect();
-    let get = |amounts: &Option<ResourceList>, name: &str| -> Option<Quantity> {
+    let quantity_in = |amounts: &Option<ResourceList>, name: &str| -> Option<Quantity> {
         amounts.as_ref()?.get(name).cloned()
     };
     for name in names {
@@ -136,53 +139,63 @@ fn limit_item(errors: &mut Errors, item: &LimitRangeItem, path: &Path<'_>) {
             ("default", &item.min, "min", &item.default, "default"),
             ("default", &item.default, "default", &item.max, "max"),
         ] {
-            let (Some(low), Some(high)) = (get(low, name), get(high, name)) else { continue };
-            if resources::compare(&low, &high) == Some(Ordering::Greater) {
+            let Some(low) = quantity_in(low, name) else { continue };
+            let Some(high) = quantity_in(high, name) else { continue };
+            if resources::compare_quantities(&low, &high) == Some(Ordering::Greater) {
                 let detail = format!(
                     "{low_name} value {} is greater than {high_name} value {}",
                     low.0, high.0
                 );
-                let value =
-                    if field == low_name || low_name == "default request" { low.0 } else { high.0 };
+                // The error shows the value of the field for which it is reported.
+                let field_is_lower_bound = field == low_name || low_name == "default request";
+                let value = if field_is_lower_bound { low.0 } else { high.0 };
                 errors.invalid(&path.child(field).key(name), value, detail);
             }
         }
-        overcommitment(errors, item, name, path);
+        validate_overcommitment(errors, item, name, path);
     }
 }
 
-fn resource_name(errors: &mut Errors, kind: &str, name: &str, path: &Path<'_>) {
+fn validate_resource_name(errors: &mut Errors, kind: &str, name: &str, path: &Path<'_>) {
     if matches!(kind, "Pod" | "Container") {
-        return resources::container_resource(errors, name, path);
+        return resources::validate_container_resource_name(errors, name, path);
     }
     errors.format(path, name, names::qualified_name);
-    if !name.contains('/') && name != "storage" && !is_standard(name) {
+    if !name.contains('/') && name != "storage" && !is_standard_quota_resource(name) {
         errors.invalid(path, name, "must be a standard resource type or fully qualified");
     }
 }
 
 /// Checks how far the limit of a resource may exceed its request.
-fn overcommitment(errors: &mut Errors, item: &LimitRangeItem, name: &str, path: &Path<'_>) {
-    let get =
+fn validate_overcommitment(
+    errors: &mut Errors,
+    item: &LimitRangeItem,
+    name: &str,
+    path: &Path<'_>,
+) {
+    let amount_in =
         |amounts: &Option<ResourceList>| amounts.as_ref()?.get(name)?.0.parse::<Amount>().ok();
-    if let (Some(limit), Some(request)) = (get(&item.default), get(&item.default_request))
+    if let (Some(limit), Some(request)) =
+        (amount_in(&item.default), amount_in(&item.default_request))
         && limit != request
-        && !resources::overcommits(name)
+        && !resources::allows_overcommit(name)
     {
         let detail =
             format!("default value {limit} must equal to defaultRequest value {request} in {name}");
         errors.invalid(&path.child("defaultRequest").key(name), request.to_string(), detail);
     }
-    let Some(ratio) = get(&item.max_limit_request_ratio) else { return };
-    let widest = get(&item.max)
-        .zip(get(&item.min))
+    let Some(ratio) = amount_in(&item.max_limit_request_ratio) else { return };
+    let largest_ratio = amount_in(&item.max)
+        .zip(amount_in(&item.min))
         .map(|(max, min)| max.millis() as f64 / min.millis() as f64);
-    let detail = match widest {
-        _ if ratio.millis() < 1000 => format!("ratio {ratio} is less than 1"),
-        Some(widest) if ratio.millis() as f64 / 1000.0 > widest => {
-            format!("ratio {ratio} is greater than max/min = {widest:.6}")
-        }
-        _ => return,
+    let detail = if ratio.millis() < 1000 {
+        format!("ratio {ratio} is less than 1")
+    } else if let Some(largest_ratio) = largest_ratio
+        && ratio.millis() as f64 / 1000.0 > largest_ratio
+    {
+        format!("ratio {ratio} is greater than max/min = {largest_ratio:.6}")
+    } else {
+        return;
     };
     errors.invalid(&path.child("maxLimitRequestRatio").key(name), ratio.to_string(), detail);
 }
@@ -195,13 +208,13 @@ mod tests {
     use crate::kinds::testing::Kind;
 
     #[test]
-    fn container_limits_cascade() {
+    fn container_defaults_come_from_max_and_min() {
         let object = json!({"spec": {"limits": [
             {"type": "Container", "max": {"cpu": "2"}, "min": {"cpu": "1", "memory": "1Mi"}},
             {"type": "Pod", "max": {"cpu": "2"}},
         ]}});
         let mut object: LimitRange = serde_json::from_value(object).unwrap();
-        default(&mut object);
+        set_defaults(&mut object);
         let limits = serde_json::to_value(object.spec.unwrap().limits).unwrap();
         assert_eq!(limits[0]["default"], json!({"cpu": "2"}));
         assert_eq!(limits[0]["defaultRequest"], json!({"cpu": "2", "memory": "1Mi"}));
@@ -212,9 +225,9 @@ mod tests {
     fn limit_ranges() {
         let kind = Kind::<LimitRange> {
             minimal: json!({"metadata": {"name": "l", "namespace": "dev"}, "spec": {"limits": [{"type": "Container", "max": {"cpu": "2"}, "min": {"cpu": "1"}}]}}),
-            default,
+            default: set_defaults,
         };
-        kind.creates(&[
+        kind.assert_create_cases(&[
             ("/spec/limits/-", json!({"type": "Container"}), &["spec.limits[1].type: Duplicate"]),
             ("/spec/limits/0", json!({"type": "Pod", "max": {"cpu": "1"}, "min": {"cpu": "2"}}), &["spec.limits[0].min[cpu]: Invalid: min value 2 is greater than max value 1"]),
             ("/spec/limits/0", json!({"type": "Pod", "default": {"cpu": "1"}}), &["spec.limits[0].default: Forbidden: may not be specified when `type` is 'Pod'"]),

@@ -2,7 +2,7 @@
 
 use k8s_openapi::api::core::v1::Namespace;
 
-use crate::catalogue::subresources::{status, sub};
+use crate::catalogue::subresources::{new_subresource, status};
 use crate::catalogue::{InitialStatus, Part, Resource, Rules, Typed, Validate};
 use crate::field::{Errors, Path, fill_text, list, text};
 use crate::table::{self, AGE, Column, NAME, Printer};
@@ -17,11 +17,11 @@ pub(crate) const ENTRY: Resource = Resource {
     namespaced: false,
     verbs: &["create", "delete", "get", "list", "patch", "update", "watch"],
     subresources: &[
-        sub("finalize", "Namespace", "", "v1", &["update"]),
+        new_subresource("finalize", "Namespace", "", "v1", &["update"]),
         status("Namespace", "", "v1"),
     ],
     behaviour: &Typed::<Namespace> {
-        default: Some(default),
+        default: Some(set_defaults),
         prepare: Some(prepare),
         rules: Rules {
             initial_status: InitialStatus::Phase("Active"),
@@ -38,7 +38,7 @@ pub(crate) const ENTRY: Resource = Resource {
 /// Label by which selectors find a namespace by its name.
 const NAMESPACE_NAME_LABEL: &str = "kubernetes.io/metadata.name";
 
-fn default(namespace: &mut Namespace) {
+fn set_defaults(namespace: &mut Namespace) {
     if let Some(name) = namespace.metadata.name.as_ref().filter(|name| !name.is_empty()) {
         let labels = namespace.metadata.labels.get_or_insert_default();
         labels.insert(NAMESPACE_NAME_LABEL.to_owned(), name.clone());
@@ -60,7 +60,7 @@ impl Validate for Namespace {
     const META: MetaRules = MetaRules::cluster(names::label_name);
 
     fn validate(errors: &mut Errors, namespace: &Self) {
-        spec_finalizers(errors, namespace);
+        validate_spec_finalizers(errors, namespace);
     }
 
     /// Checks an update of a Namespace. Its phase has to agree with its deletion
@@ -81,12 +81,12 @@ impl Validate for Namespace {
                     errors.invalid(&path, phase, detail);
                 }
             }
-            Part::Main | Part::Other(_) => spec_finalizers(errors, new),
+            Part::Main | Part::Other(_) => validate_spec_finalizers(errors, new),
         }
     }
 }
 
-fn spec_finalizers(errors: &mut Errors, namespace: &Namespace) {
+fn validate_spec_finalizers(errors: &mut Errors, namespace: &Namespace) {
     if let Some(spec) = &namespace.spec {
         finalizers(errors, list(&spec.finalizers), &Path::root("spec.finalizers"));
     }
@@ -110,7 +110,7 @@ mod tests {
     fn namespaces_get_their_label_and_finalizer_until_deleted() {
         let object = json!({"metadata": {"name": "dev"}});
         let mut fresh: Namespace = serde_json::from_value(object).unwrap();
-        default(&mut fresh);
+        set_defaults(&mut fresh);
         prepare(&mut fresh);
         assert_eq!(fresh.metadata.labels.unwrap()[NAMESPACE_NAME_LABEL], "dev");
         assert_eq!(fresh.spec.unwrap().finalizers.unwrap(), ["kubernetes"]);
@@ -120,15 +120,18 @@ mod tests {
             "metadata": {"name": "dev", "deletionTimestamp": "2026-01-01T00:00:00Z"},
             "spec": {},
         });
-        let mut ending: Namespace = serde_json::from_value(object).unwrap();
-        default(&mut ending);
-        assert_eq!(ending.spec.unwrap().finalizers, None);
+        let mut terminating: Namespace = serde_json::from_value(object).unwrap();
+        set_defaults(&mut terminating);
+        assert_eq!(terminating.spec.unwrap().finalizers, None);
     }
 
     #[test]
     fn namespaces() {
-        let kind = Kind::<Namespace> { minimal: json!({"metadata": {"name": "dev"}}), default };
-        kind.creates(&[
+        let kind = Kind::<Namespace> {
+            minimal: json!({"metadata": {"name": "dev"}}),
+            default: set_defaults,
+        };
+        kind.assert_create_cases(&[
             ("/metadata/name", json!("a.b"), &["metadata.name: Invalid: must not contain dots"]),
             (
                 "/metadata/namespace",
@@ -137,7 +140,7 @@ mod tests {
             ),
             ("/spec", json!({"finalizers": ["mine"]}), &["spec.finalizers: Invalid"]),
         ]);
-        kind.updates(
+        kind.assert_update_cases(
             Part::Status,
             &[(
                 "/status",

@@ -5,11 +5,11 @@ use std::collections::HashSet;
 use k8s_openapi::api::core::v1::{Node, Taint};
 use serde_json::Value;
 
-use crate::catalogue::subresources::{PROXY_VERBS, status, sub};
+use crate::catalogue::subresources::{PROXY_VERBS, new_subresource, status};
 use crate::catalogue::{InitialStatus, Part, Resource, Rules, Typed, Validate};
 use crate::field::{Errors, Path, json, list, or_default, text};
 use crate::kinds::core::pod::resources;
-use crate::kinds::core::pod::scheduling::EFFECTS;
+use crate::kinds::core::pod::scheduling::TAINT_EFFECTS;
 use crate::table::{self, AGE, Column, NAME, NONE, Printer};
 use crate::untyped::items;
 use crate::validation::meta;
@@ -24,11 +24,11 @@ pub(crate) const ENTRY: Resource = Resource {
     short_names: &["no"],
     namespaced: false,
     subresources: &[
-        sub("proxy", "NodeProxyOptions", "", "v1", PROXY_VERBS),
+        new_subresource("proxy", "NodeProxyOptions", "", "v1", PROXY_VERBS),
         status("Node", "", "v1"),
     ],
     behaviour: &Typed::<Node> {
-        default: Some(default),
+        default: Some(set_defaults),
         prepare: Some(prepare),
         rules: Rules { initial_status: InitialStatus::Given, ..Rules::STATUS },
         printer: &PRINTER,
@@ -50,7 +50,7 @@ fn default(node: &mut Node) {
         }
     }
     if let Some(status) = &mut node.status {
-        resources::round_up([&mut status.capacity, &mut status.allocatable]);
+        resources::round_up_to_millis([&mut status.capacity, &mut status.allocatable]);
         if status.allocatable.is_none() {
             status.allocatable.clone_from(&status.capacity);
         }
@@ -66,8 +66,10 @@ fn prepare(node: &mut Node) {
 /// As [`prepare`], unless the stored Node has them.
 pub(crate) fn prepare_update(new: &mut Value, old: &Value) {
     for (part, field) in [("spec", "configSource"), ("status", "config")] {
-        if let (Some(Value::Object(new)), None) = (new.get_mut(part), old[part].get(field)) {
-            new.remove(field);
+        if let Some(Value::Object(new_part)) = new.get_mut(part)
+            && old[part].get(field).is_none()
+        {
+            new_part.remove(field);
         }
     }
 }
@@ -78,17 +80,17 @@ impl Validate for Node {
     fn validate(errors: &mut Errors, node: &Self) {
         let path = Path::root("spec");
         if let Some(spec) = &node.spec {
-            taints(errors, list(&spec.taints), &path.child("taints"));
-            let cidrs = path.child("podCIDRs");
+            validate_taints(errors, list(&spec.taints), &path.child("taints"));
+            let cidrs_path = path.child("podCIDRs");
             for (index, cidr) in list(&spec.pod_cidrs).iter().enumerate() {
-                errors.format(&cidrs.index(index), cidr, names::cidr);
+                errors.format(&cidrs_path.index(index), cidr, names::cidr);
             }
-            if !names::one_per_family(list(&spec.pod_cidrs)) {
+            if !names::has_at_most_one_per_ip_family(list(&spec.pod_cidrs)) {
                 let detail = "may specify no more than one CIDR for each IP family";
-                errors.invalid(&cidrs, json(list(&spec.pod_cidrs)), detail);
+                errors.invalid(&cidrs_path, json(list(&spec.pod_cidrs)), detail);
             }
         }
-        annotations(errors, node);
+        validate_json_annotations(errors, node);
         let Some(status) = &node.status else { return };
         let path = Path::root("status");
         for (field, amounts) in
@@ -96,15 +98,14 @@ impl Validate for Node {
         {
             let path = path.child(field);
             for (name, quantity) in amounts.iter().flatten() {
-                resources::amount(errors, name, quantity, &path.child(name));
+                resources::validate_resource_quantity(errors, name, quantity, &path.child(name));
             }
         }
-        let addresses = path.child("addresses");
-        let given = list(&status.addresses);
+        let addresses_path = path.child("addresses");
         let mut seen = HashSet::new();
-        for (index, address) in given.iter().enumerate() {
+        for (index, address) in list(&status.addresses).iter().enumerate() {
             if !seen.insert((&address.type_, &address.address)) {
-                errors.duplicate(&addresses.index(index), json(address));
+                errors.duplicate(&addresses_path.index(index), json(address));
             }
         }
     }
@@ -116,9 +117,9 @@ impl Validate for Node {
         let new = or_default(&new.spec);
         let old = or_default(&old.spec);
         let path = Path::root("spec");
-        let assigned = list(&old.pod_cidrs);
-        let wanted = list(&new.pod_cidrs);
-        if !wanted.starts_with(assigned) {
+        let old_cidrs = list(&old.pod_cidrs);
+        let new_cidrs = list(&new.pod_cidrs);
+        if !new_cidrs.starts_with(old_cidrs) {
             let detail = "node updates may not change podCIDR except from \"\" to valid";
             errors.forbidden(&path.child("podCIDRs"), detail);
         }
@@ -133,37 +134,44 @@ impl Validate for Node {
 }
 
 /// Checks the alpha annotations that hold JSON.
-fn annotations(errors: &mut Errors, node: &Node) {
+fn validate_json_annotations(errors: &mut Errors, node: &Node) {
     const TAINTS: &str = "scheduler.alpha.kubernetes.io/taints";
-    const AVOID: &str = "scheduler.alpha.kubernetes.io/preferAvoidPods";
+    const PREFER_AVOID_PODS: &str = "scheduler.alpha.kubernetes.io/preferAvoidPods";
     let path = Path::root("metadata.annotations");
-    let read = |key: &str| {
+    let parse_annotation = |key: &str| {
         let text = node.metadata.annotations.as_ref()?.get(key).filter(|text| !text.is_empty())?;
         Some(serde_json::from_str::<Value>(text))
     };
-    match read(TAINTS).map(|json| skiff_codec::decode::<Option<Vec<Taint>>>(&json?)) {
-        Some(Ok(all)) => taints(errors, list(&all), &path.child(TAINTS)),
+    match parse_annotation(TAINTS).map(|json| skiff_codec::decode::<Option<Vec<Taint>>>(&json?)) {
+        Some(Ok(decoded_taints)) => {
+            validate_taints(errors, list(&decoded_taints), &path.child(TAINTS))
+        }
         Some(Err(error)) => errors.invalid(&path, TAINTS, error.to_string()),
         None => {}
     }
-    let has_controller = |one: &Value| one["podSignature"]["podController"]["controller"] == true;
+    let has_controller =
+        |entry: &Value| entry["podSignature"]["podController"]["controller"] == true;
     let is_valid = |json: Value| {
         json.is_object() && items(&json["preferAvoidPods"]).iter().all(has_controller)
     };
-    if read(AVOID).is_some_and(|json| !json.is_ok_and(is_valid)) {
-        errors.invalid(&path, AVOID, "must be a JSON object whose entries point to controllers");
+    if parse_annotation(PREFER_AVOID_PODS).is_some_and(|json| !json.is_ok_and(is_valid)) {
+        errors.invalid(
+            &path,
+            PREFER_AVOID_PODS,
+            "must be a JSON object whose entries point to controllers",
+        );
     }
 }
 
 /// Checks the taints of a node. Each pair of key and effect may occur once.
-fn taints(errors: &mut Errors, taints: &[Taint], path: &Path<'_>) {
+fn validate_taints(errors: &mut Errors, taints: &[Taint], path: &Path<'_>) {
     let mut seen = HashSet::new();
     for (index, taint) in taints.iter().enumerate() {
         let path = path.index(index);
         meta::label_key(errors, &taint.key, &path.child("key"));
         let value = text(&taint.value);
         errors.format(&path.child("value"), value, names::label_value);
-        errors.required_one_of(&path.child("effect"), Some(&taint.effect), &EFFECTS);
+        errors.required_one_of(&path.child("effect"), Some(&taint.effect), &TAINT_EFFECTS);
         if !seen.insert((taint.key.as_str(), taint.effect.as_str())) {
             errors.duplicate(&path, json(taint));
         }
@@ -186,13 +194,14 @@ static PRINTER: Printer = Printer {
     row: |object, now| {
         let info = &object["status"]["nodeInfo"];
         let address = |kind: &str| {
-            let found = items(&object["status"]["addresses"]).iter().find(|a| a["type"] == kind);
-            found.map_or(NONE, |address| table::text_or(&address["address"], NONE))
+            let entry =
+                items(&object["status"]["addresses"]).iter().find(|entry| entry["type"] == kind);
+            entry.map_or(NONE, |address| table::text_or(&address["address"], NONE))
         };
         vec![
             table::name(object),
-            node_status(object).into(),
-            node_roles(object).into(),
+            format_node_status(object).into(),
+            format_node_roles(object).into(),
             table::age(object, now),
             table::text_or(&info["kubeletVersion"], "").into(),
             address("InternalIP").into(),
@@ -204,7 +213,7 @@ static PRINTER: Printer = Printer {
     },
 };
 
-fn node_status(node: &Value) -> String {
+fn format_node_status(node: &Value) -> String {
     let mut status = match table::condition(node, "Ready") {
         Some(condition) if condition["status"] == "True" => "Ready".to_owned(),
         Some(_) => "NotReady".to_owned(),
@@ -216,7 +225,7 @@ fn node_status(node: &Value) -> String {
     status
 }
 
-fn node_roles(node: &Value) -> String {
+fn format_node_roles(node: &Value) -> String {
     let mut roles: Vec<&str> = Vec::new();
     for (label, value) in node["metadata"]["labels"].as_object().into_iter().flatten() {
         let value = value.as_str().unwrap_or("");
@@ -242,9 +251,9 @@ mod tests {
     fn nodes() {
         let kind = Kind::<Node> {
             minimal: json!({"metadata": {"name": "n1"}, "status": {"capacity": {"cpu": "2", "pods": "110"}}}),
-            default,
+            default: set_defaults,
         };
-        kind.creates(&[
+        kind.assert_create_cases(&[
             (
                 "/spec",
                 json!({"taints": [{"key": "a", "effect": "x"}, {"key": "a", "effect": "NoSchedule"}, {"key": "a", "effect": "NoSchedule"}]}),
@@ -254,7 +263,7 @@ mod tests {
             ("/spec", json!({"podCIDR": "x", "podCIDRs": ["x"]}), &["spec.podCIDRs[0]: Invalid"]),
             ("/status/capacity/cpu", json!("-1"), &["status.capacity.cpu: Invalid", "status.allocatable.cpu: Invalid"]),
         ]);
-        kind.updates_from(
+        kind.assert_update_cases_from(
             &[("/spec", json!({"podCIDR": "10.0.0.0/24", "podCIDRs": ["10.0.0.0/24"]}))],
             Part::Main,
             &[(
@@ -270,7 +279,7 @@ mod tests {
         let update = |new: &str| {
             let node = |cidr: &str| -> Node {
                 let node = json!({"metadata": {"name": "n1"}, "spec": {"podCIDR": cidr}});
-                Kind { minimal: node, default }.read(&[])
+                Kind { minimal: node, default: set_defaults }.object_with_changes(&[])
             };
             node(new).update_errors(&node("10.0.0.0/24"), Part::Main).len()
         };

@@ -7,11 +7,12 @@ use crate::catalogue::subresources::status;
 use crate::catalogue::{InitialStatus, Part, Resource, Rules, Typed, Validate};
 use crate::field::{Errors, IMMUTABLE, Path, SPEC, fill, fill_text, json, list, or_default, text};
 use crate::kinds::core::persistent_volume_claim::{
-    VOLUME_MODES, access_modes, class_name, phase, short_access_modes, storage_class,
+    VOLUME_MODES, abbreviate_access_modes, displayed_phase, storage_class_name,
+    validate_access_modes, validate_storage_class_name,
 };
 use crate::kinds::core::pod::defaults::volume::shared_source_defaults;
 use crate::kinds::core::pod::resources::{self, ResourceList};
-use crate::kinds::core::pod::security::no_backsteps;
+use crate::kinds::core::pod::security::reject_parent_dir_components;
 use crate::kinds::core::pod::{scheduling, volume};
 use crate::kinds::core::remote_volume;
 use crate::table::{self, AGE, Column, NAME, Printer, UNSET};
@@ -29,7 +30,7 @@ pub(crate) const ENTRY: Resource = Resource {
     namespaced: false,
     subresources: &[status("PersistentVolume", "", "v1")],
     behaviour: &Typed::<PersistentVolume> {
-        default: Some(default),
+        default: Some(set_defaults),
         prepare: Some(prepare),
         rules: Rules { initial_status: InitialStatus::Phase("Pending"), ..Rules::STATUS },
         printer: &PRINTER,
@@ -38,7 +39,7 @@ pub(crate) const ENTRY: Resource = Resource {
     ..Resource::BASE
 };
 
-fn default(volume: &mut PersistentVolume) {
+fn set_defaults(volume: &mut PersistentVolume) {
     fill_text(&mut volume.status.get_or_insert_default().phase, "Pending");
     let Some(spec) = &mut volume.spec else { return };
     fill_text(&mut spec.persistent_volume_reclaim_policy, "Retain");
@@ -48,7 +49,7 @@ fn default(volume: &mut PersistentVolume) {
 
 /// Fills in the parts of a specification that an inline volume has too.
 pub(crate) fn default_spec(spec: &mut PersistentVolumeSpec) {
-    resources::round_up([&mut spec.capacity]);
+    resources::round_up_to_millis([&mut spec.capacity]);
     shared_source_defaults!(spec);
 }
 
@@ -61,8 +62,8 @@ impl Validate for PersistentVolume {
     const META: MetaRules = MetaRules::cluster(names::subdomain_name);
 
     fn validate(errors: &mut Errors, volume: &Self) {
-        const OPTIONS: &str = "volume.beta.kubernetes.io/mount-options";
-        const WITHOUT_OPTIONS: [&str; 9] = [
+        const MOUNT_OPTIONS_ANNOTATION: &str = "volume.beta.kubernetes.io/mount-options";
+        const SOURCES_WITHOUT_MOUNT_OPTIONS: [&str; 9] = [
             "csi",
             "fc",
             "flexVolume",
@@ -74,13 +75,16 @@ impl Validate for PersistentVolume {
             "storageos",
         ];
         let spec = or_default(&volume.spec);
-        volume_spec(errors, &spec);
-        volume_sources(errors, &spec, text(&volume.metadata.name), &SPEC);
-        if or_default(&volume.metadata.annotations).contains_key(OPTIONS)
-            && WITHOUT_OPTIONS.iter().any(|kind| json(&*spec).get(kind).is_some())
+        validate_volume_spec(errors, &spec);
+        validate_volume_source(errors, &spec, text(&volume.metadata.name), &SPEC);
+        if or_default(&volume.metadata.annotations).contains_key(MOUNT_OPTIONS_ANNOTATION)
+            && SOURCES_WITHOUT_MOUNT_OPTIONS.iter().any(|kind| json(&*spec).get(kind).is_some())
         {
             let detail = "may not specify mount options for this volume type";
-            errors.forbidden(&Path::root("metadata.annotations").child(OPTIONS), detail);
+            errors.forbidden(
+                &Path::root("metadata.annotations").child(MOUNT_OPTIONS_ANNOTATION),
+                detail,
+            );
         }
     }
 
@@ -98,22 +102,21 @@ impl Validate for PersistentVolume {
             old.to_mut().local.clone_from(&new.local);
             old.to_mut().node_affinity = None;
         }
-        let mut source = source_of(&new);
-        if let (Some(new), Some(old)) = (&mut source.csi, &old.csi)
-            && old.controller_expand_secret_ref.is_none()
+        let mut new_source = spec_with_only_source(&new);
+        if let (Some(new_csi), Some(old_csi)) = (&mut new_source.csi, &old.csi)
+            && old_csi.controller_expand_secret_ref.is_none()
         {
-            // A driver may learn to expand volumes.
-            new.controller_expand_secret_ref = None;
+            // An update may add this Secret reference, because a CSI driver can gain support
+            // for volume expansion after the volume was created.
+            new_csi.controller_expand_secret_ref = None;
         }
-        if source != source_of(&old) {
+        if new_source != spec_with_only_source(&old) {
             let detail = "spec.persistentvolumesource is immutable after creation";
             errors.forbidden(&SPEC.child("persistentvolumesource"), detail);
         }
         errors.immutable(&SPEC.child("volumeMode"), &new.volume_mode, &old.volume_mode);
-        if old
-            .node_affinity
-            .as_ref()
-            .is_some_and(|old| !same_nodes(&or_default(&new.node_affinity), old))
+        if let Some(old_affinity) = &old.node_affinity
+            && !is_same_node_affinity(&or_default(&new.node_affinity), old_affinity)
         {
             errors.invalid(&SPEC.child("nodeAffinity"), json(&new.node_affinity), IMMUTABLE);
         }
@@ -128,14 +131,14 @@ impl Validate for PersistentVolume {
 /// Whether the volume has the path that an agent gives it. The right to annotate a volume
 /// must not suffice to point it at any directory of a node.
 fn is_in_data_dir(volume: &PersistentVolume) -> bool {
-    let end = format!("/volumes/{}", volume.metadata.name.as_deref().unwrap_or_default());
+    let suffix = format!("/volumes/{}", volume.metadata.name.as_deref().unwrap_or_default());
     let local = volume.spec.as_ref().and_then(|spec| spec.local.as_ref());
-    local.is_some_and(|local| local.path.ends_with(&end))
+    local.is_some_and(|local| local.path.ends_with(&suffix))
 }
 
 /// Whether an affinity is unchanged, apart from beta labels that became stable ones.
-fn same_nodes(new: &VolumeNodeAffinity, old: &VolumeNodeAffinity) -> bool {
-    const RENAMED: [(&str, &str); 5] = [
+fn is_same_node_affinity(new: &VolumeNodeAffinity, old: &VolumeNodeAffinity) -> bool {
+    const BETA_TO_STABLE_LABELS: [(&str, &str); 5] = [
         ("failure-domain.beta.kubernetes.io/zone", "topology.kubernetes.io/zone"),
         ("failure-domain.beta.kubernetes.io/region", "topology.kubernetes.io/region"),
         ("beta.kubernetes.io/os", "kubernetes.io/os"),
@@ -144,12 +147,12 @@ fn same_nodes(new: &VolumeNodeAffinity, old: &VolumeNodeAffinity) -> bool {
     ];
     let new = or_default(&new.required);
     let mut old = or_default(&old.required).into_owned();
-    for (new, old) in new.node_selector_terms.iter().zip(&mut old.node_selector_terms) {
-        for (new, old) in
-            list(&new.match_expressions).iter().zip(old.match_expressions.iter_mut().flatten())
-        {
-            if RENAMED.contains(&(&old.key, &new.key)) {
-                old.key.clone_from(&new.key);
+    for (new_term, old_term) in new.node_selector_terms.iter().zip(&mut old.node_selector_terms) {
+        let new_expressions = list(&new_term.match_expressions).iter();
+        let old_expressions = old_term.match_expressions.iter_mut().flatten();
+        for (new_expression, old_expression) in new_expressions.zip(old_expressions) {
+            if BETA_TO_STABLE_LABELS.contains(&(&old_expression.key, &new_expression.key)) {
+                old_expression.key.clone_from(&new_expression.key);
             }
         }
     }
@@ -157,14 +160,18 @@ fn same_nodes(new: &VolumeNodeAffinity, old: &VolumeNodeAffinity) -> bool {
 }
 
 /// Checks the volume that a VolumeAttachment describes itself.
-pub(crate) fn inline_spec(errors: &mut Errors, spec: &PersistentVolumeSpec, path: &Path<'_>) {
-    access_modes(errors, list(&spec.access_modes), path);
-    volume_sources(errors, spec, "", path);
+pub(crate) fn validate_inline_spec(
+    errors: &mut Errors,
+    spec: &PersistentVolumeSpec,
+    path: &Path<'_>,
+) {
+    validate_access_modes(errors, list(&spec.access_modes), path);
+    validate_volume_source(errors, spec, "", path);
     if spec.csi.is_none() {
         errors.required(&path.child("csi"), "has to be specified in the context of inline volumes");
     }
     let policy = text(&spec.persistent_volume_reclaim_policy);
-    for (field, set) in [
+    for (field, is_set) in [
         ("claimRef", spec.claim_ref.is_some()),
         ("capacity", spec.capacity.is_some()),
         ("nodeAffinity", spec.node_affinity.is_some()),
@@ -172,7 +179,7 @@ pub(crate) fn inline_spec(errors: &mut Errors, spec: &PersistentVolumeSpec, path
         ("persistentVolumeReclaimPolicy", !matches!(policy, "" | "Retain")),
         ("volumeMode", spec.volume_mode.as_ref().is_some_and(|mode| mode != "Filesystem")),
     ] {
-        if set {
+        if is_set {
             errors.forbidden(
                 &path.child(field),
                 "may not be specified in the context of inline volumes",
@@ -182,7 +189,7 @@ pub(crate) fn inline_spec(errors: &mut Errors, spec: &PersistentVolumeSpec, path
 }
 
 /// The specification with nothing but its volume source.
-fn source_of(spec: &PersistentVolumeSpec) -> PersistentVolumeSpec {
+fn spec_with_only_source(spec: &PersistentVolumeSpec) -> PersistentVolumeSpec {
     PersistentVolumeSpec {
         access_modes: None,
         capacity: None,
@@ -197,18 +204,18 @@ fn source_of(spec: &PersistentVolumeSpec) -> PersistentVolumeSpec {
     }
 }
 
-fn volume_spec(errors: &mut Errors, spec: &PersistentVolumeSpec) {
-    access_modes(errors, list(&spec.access_modes), &SPEC);
+fn validate_volume_spec(errors: &mut Errors, spec: &PersistentVolumeSpec) {
+    validate_access_modes(errors, list(&spec.access_modes), &SPEC);
     let capacity_path = SPEC.child("capacity");
-    let none = ResourceList::new();
-    let capacity = spec.capacity.as_ref().unwrap_or(&none);
+    let empty = ResourceList::new();
+    let capacity = spec.capacity.as_ref().unwrap_or(&empty);
     if capacity.is_empty() {
         errors.required(&capacity_path, "");
     } else if capacity.len() > 1 || !capacity.contains_key("storage") {
         errors.not_supported(&capacity_path, json(capacity), &["storage"]);
     }
     for (name, quantity) in capacity {
-        resources::non_negative(errors, quantity, &capacity_path.key(name));
+        resources::validate_non_negative_quantity(errors, quantity, &capacity_path.key(name));
         if !resources::is_positive(quantity) && !resources::is_negative(quantity) {
             let path = capacity_path.key(name);
             errors.invalid(&path, quantity.0.as_str(), "must be greater than zero");
@@ -217,14 +224,14 @@ fn volume_spec(errors: &mut Errors, spec: &PersistentVolumeSpec) {
     let policy = spec.persistent_volume_reclaim_policy.as_deref();
     let policy_path = SPEC.child("persistentVolumeReclaimPolicy");
     errors.one_of(&policy_path, policy, &["Delete", "Recycle", "Retain"]);
-    class_name(errors, spec.storage_class_name.as_deref(), &SPEC);
+    validate_storage_class_name(errors, spec.storage_class_name.as_deref(), &SPEC);
     errors.one_of(&SPEC.child("volumeMode"), spec.volume_mode.as_deref(), &VOLUME_MODES);
 
     if let Some(affinity) = &spec.node_affinity {
         let path = SPEC.child("nodeAffinity.required");
         match &affinity.required {
             None => errors.required(&path, "must specify required node constraints"),
-            Some(selector) => scheduling::node_selector(errors, selector, &path),
+            Some(selector) => scheduling::validate_node_selector(errors, selector, &path),
         }
     } else if spec.local.is_some() {
         errors.required(&SPEC.child("nodeAffinity"), "Local volume requires node affinity");
@@ -239,7 +246,12 @@ fn volume_spec(errors: &mut Errors, spec: &PersistentVolumeSpec) {
     }
 }
 
-fn volume_sources(errors: &mut Errors, spec: &PersistentVolumeSpec, name: &str, path: &Path<'_>) {
+fn validate_volume_source(
+    errors: &mut Errors,
+    spec: &PersistentVolumeSpec,
+    name: &str,
+    path: &Path<'_>,
+) {
     if let Some(class) = &spec.volume_attributes_class_name {
         errors.required_format(
             &path.child("volumeAttributesClassName"),
@@ -254,27 +266,29 @@ fn volume_sources(errors: &mut Errors, spec: &PersistentVolumeSpec, name: &str, 
         }
     }
     // Every field that is not a setting is a source.
-    let sources = json(&source_of(spec));
+    let sources = json(&spec_with_only_source(spec));
     let fields = sources.as_object().into_iter().flatten().map(|(field, _)| field.as_str());
-    let Some(kind) = volume::only_source(errors, fields, path) else { return };
-    remote_volume::validate(errors, kind, &sources[kind], name, path);
-    remote_volume::secret_namespaces(errors, kind, &sources[kind], path);
+    let Some(kind) = volume::require_single_source(errors, fields, path) else { return };
+    remote_volume::validate_source(errors, kind, &sources[kind], name, path);
+    remote_volume::validate_secret_namespaces(errors, kind, &sources[kind], path);
     if let Some(source) = &spec.host_path {
-        volume::host_path(errors, source, &path.child("hostPath"));
+        volume::validate_host_path(errors, source, &path.child("hostPath"));
     }
     if let Some(source) = &spec.nfs {
-        volume::nfs(errors, &source.server, &source.path, &path.child("nfs"));
+        volume::validate_nfs_source(errors, &source.server, &source.path, &path.child("nfs"));
     }
     if let Some(source) = &spec.local {
         errors.non_empty(&source.path, &path.child("local.path"));
         // The provisioner's paths start with a node's data directory, which may contain `..`.
-        errors.portability(|errors| no_backsteps(errors, &source.path, &path.child("local.path")));
+        errors.portability(|errors| {
+            reject_parent_dir_components(errors, &source.path, &path.child("local.path"))
+        });
     }
     if let Some(secret) = spec.iscsi.as_ref().and_then(|source| source.secret_ref.as_ref()) {
         errors.non_empty(text(&secret.name), &path.child("iscsi.secretRef.name"));
     }
     if let Some(source) = &spec.csi {
-        volume::csi_driver(errors, &source.driver, &path.child("csi.driver"));
+        volume::validate_csi_driver_name(errors, &source.driver, &path.child("csi.driver"));
         errors.non_empty(&source.volume_handle, &path.child("csi.volumeHandle"));
     }
 }
@@ -298,16 +312,16 @@ static PRINTER: Printer = Printer {
         let status = &object["status"];
         let claim = match &spec["claimRef"] {
             Value::Null => String::new(),
-            claim => table::pair(claim, "namespace", "name"),
+            claim => table::join_fields_with_slash(claim, "namespace", "name"),
         };
         vec![
             table::name(object),
             table::text_or(&spec["capacity"]["storage"], "").into(),
-            short_access_modes(&spec["accessModes"]).into(),
+            abbreviate_access_modes(&spec["accessModes"]).into(),
             table::text_or(&spec["persistentVolumeReclaimPolicy"], "").into(),
-            phase(object).into(),
+            displayed_phase(object).into(),
             claim.into(),
-            storage_class(object).into(),
+            storage_class_name(object).into(),
             table::text_or(&spec["volumeAttributesClassName"], UNSET).into(),
             table::text_or(&status["reason"], "").into(),
             table::age(object, now),
@@ -324,7 +338,7 @@ mod tests {
     use crate::kinds::testing::Kind;
 
     #[test]
-    fn only_provisioned_local_paths_may_step_back() {
+    fn only_provisioned_local_paths_may_contain_dot_dot() {
         let term = json!({"matchExpressions": [{"key": "a", "operator": "Exists"}]});
         let volume = json!({
             "apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": "pv1"},
@@ -345,9 +359,9 @@ mod tests {
                 "metadata": {"name": "pv1"},
                 "spec": {"accessModes": ["ReadWriteOnce"], "capacity": {"storage": "1Gi"}, "hostPath": {"path": "/data"}},
             }),
-            default,
+            default: set_defaults,
         };
-        kind.creates(&[
+        kind.assert_create_cases(&[
             ("/spec/accessModes", json!([]), &["spec.accessModes: Required"]),
             ("/spec/capacity", json!({}), &["spec.capacity: Required"]),
             ("/spec/capacity", json!({"cpu": "1"}), &["spec.capacity: NotSupported"]),
@@ -363,28 +377,28 @@ mod tests {
                 &["spec.persistentVolumeReclaimPolicy: NotSupported"],
             ),
         ]);
-        kind.creates_with(
+        kind.assert_create_errors(
             &[("/spec/hostPath", json!(null)), ("/spec/local", json!({"path": ""}))],
             &[
                 "spec.local.path: Required",
                 "spec.nodeAffinity: Required: Local volume requires node affinity",
             ],
         );
-        let on = |key: &str| {
+        let affinity_for = |key: &str| {
             let term = json!({"matchExpressions": [{"key": key, "operator": "Exists"}]});
             json!({"required": {"nodeSelectorTerms": [term]}})
         };
-        kind.updates_from(
+        kind.assert_update_cases_from(
             &[
                 ("/spec/hostPath", json!(null)),
                 ("/spec/local", json!({"path": "/a/volumes/pv1"})),
-                ("/spec/nodeAffinity", on("a")),
+                ("/spec/nodeAffinity", affinity_for("a")),
                 ("/metadata/annotations", json!({"skiff.dev/transfer": "move:b:1"})),
             ],
             Part::Main,
-            &[("/spec/local/path", json!("/b/volumes/pv1"), &[]), ("/spec/local/path", json!("/etc"), &["spec.persistentvolumesource: Forbidden: spec.persistentvolumesource is immutable after creation"]), ("/spec/nodeAffinity", on("b"), &[])],
+            &[("/spec/local/path", json!("/b/volumes/pv1"), &[]), ("/spec/local/path", json!("/etc"), &["spec.persistentvolumesource: Forbidden: spec.persistentvolumesource is immutable after creation"]), ("/spec/nodeAffinity", affinity_for("b"), &[])],
         );
-        kind.updates(
+        kind.assert_update_cases(
             Part::Main,
             &[
                 ("/spec/persistentVolumeReclaimPolicy", json!("Delete"), &[]),

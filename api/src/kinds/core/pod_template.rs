@@ -6,9 +6,9 @@ use serde_json::json;
 
 use crate::catalogue::{Resource, Rules, Typed, Validate};
 use crate::field::{Errors, Path};
-use crate::kinds::core::pod::defaults::pod_template;
+use crate::kinds::core::pod::defaults::fill_pod_template;
 use crate::kinds::core::pod::spec;
-use crate::table::template::containers;
+use crate::table::template::container_names_and_images;
 use crate::table::{self, Column, NAME, Printer};
 use crate::warnings;
 
@@ -19,7 +19,7 @@ pub(crate) const ENTRY: Resource = Resource {
     returns_deleted: true,
     warn: Some(warnings::template),
     behaviour: &Typed::<PodTemplate> {
-        default: Some(default),
+        default: Some(set_defaults),
         rules: Rules::GENERATION,
         printer: &PRINTER,
         ..Typed::validated()
@@ -27,8 +27,8 @@ pub(crate) const ENTRY: Resource = Resource {
     ..Resource::BASE
 };
 
-fn default(template: &mut PodTemplate) {
-    pod_template(template.template.get_or_insert_default());
+fn set_defaults(template: &mut PodTemplate) {
+    fill_pod_template(template.template.get_or_insert_default());
 }
 
 impl Validate for PodTemplate {
@@ -47,12 +47,12 @@ static PRINTER: Printer = Printer {
         Column::text("Pod Labels", "Labels of the pods."),
     ],
     row: |object, _: Timestamp| {
-        let (names, images) = containers(&object["template"]);
+        let (names, images) = container_names_and_images(&object["template"]);
         vec![
             table::name(object),
             json!(names),
             json!(images),
-            table::labels(&object["template"]["metadata"]["labels"]).into(),
+            table::format_labels(&object["template"]["metadata"]["labels"]).into(),
         ]
     },
 };

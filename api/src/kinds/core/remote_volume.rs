@@ -4,13 +4,13 @@
 
 use serde_json::Value;
 
-use self::Rule::{Byte, Check, Formatted, OneOf, Required, Secret};
-use super::pod::security::descending_path;
+use self::SourceRule::{Byte, Check, Formatted, OneOf, Required, Secret};
+use super::pod::security::validate_relative_path;
 use crate::field::{Errors, Format, Path};
 use crate::untyped::{items, text};
 use crate::validation::names::{dns1123_label, dns1123_subdomain};
 
-enum Rule {
+enum SourceRule {
     /// These texts or lists may not be empty.
     Required(&'static [&'static str]),
     /// A number from 0 to 255.
@@ -23,7 +23,7 @@ enum Rule {
     Check(fn(&mut Errors, &Value, &Path<'_>)),
 }
 
-const SOURCES: &[(&str, &[Rule])] = &[
+const RULES_BY_SOURCE: &[(&str, &[SourceRule])] = &[
     ("awsElasticBlockStore", &[Required(&["volumeID"]), Byte("partition")]),
     (
         "azureDisk",
@@ -31,12 +31,15 @@ const SOURCES: &[(&str, &[Rule])] = &[
             Required(&["diskName", "diskURI"]),
             OneOf("cachingMode", &["None", "ReadOnly", "ReadWrite"]),
             OneOf("kind", &["Dedicated", "Managed", "Shared"]),
-            Check(azure_disk),
+            Check(validate_azure_disk_uri),
         ],
     ),
     (
         "azureFile",
-        &[Required(&["secretName", "shareName"]), Formatted("secretNamespace", not_empty)],
+        &[
+            Required(&["secretName", "shareName"]),
+            Formatted("secretNamespace", non_empty_format_errors),
+        ],
     ),
     ("cephfs", &[Required(&["monitors"])]),
     ("cinder", &[Required(&["volumeID"]), Secret("secretRef")]),
@@ -49,11 +52,11 @@ const SOURCES: &[(&str, &[Rule])] = &[
             Secret("nodePublishSecretRef"),
         ],
     ),
-    ("fc", &[Check(fibre_channel)]),
-    ("flexVolume", &[Required(&["driver"]), Check(flex_options)]),
-    ("flocker", &[Check(flocker)]),
+    ("fc", &[Check(validate_fibre_channel)]),
+    ("flexVolume", &[Required(&["driver"]), Check(validate_flex_volume_options)]),
+    ("flocker", &[Check(validate_flocker_dataset)]),
     ("gcePersistentDisk", &[Required(&["pdName"]), Byte("partition")]),
-    ("gitRepo", &[Required(&["repository"]), Check(git_directory)]),
+    ("gitRepo", &[Required(&["repository"]), Check(validate_git_repo_directory)]),
     (
         "glusterfs",
         &[Required(&["endpoints", "path"]), Formatted("endpointsNamespace", dns1123_label)],
@@ -63,14 +66,14 @@ const SOURCES: &[(&str, &[Rule])] = &[
         &[
             Required(&["targetPortal", "iqn"]),
             Byte("lun"),
-            Formatted("iqn", iscsi_name),
-            Formatted("initiatorName", iscsi_name),
-            Check(chap),
+            Formatted("iqn", iscsi_name_errors),
+            Formatted("initiatorName", iscsi_name_errors),
+            Check(validate_iscsi_chap_secret),
         ],
     ),
     ("photonPersistentDisk", &[Required(&["pdID"])]),
     ("portworxVolume", &[Required(&["volumeID"])]),
-    ("quobyte", &[Required(&["registry", "volume"]), Check(quobyte)]),
+    ("quobyte", &[Required(&["registry", "volume"]), Check(validate_quobyte_source)]),
     ("rbd", &[Required(&["monitors", "image"])]),
     ("scaleIO", &[Required(&["gateway", "system", "volumeName"])]),
     (
@@ -85,12 +88,12 @@ const SOURCES: &[(&str, &[Rule])] = &[
     ("vsphereVolume", &[Required(&["volumePath"])]),
 ];
 
-pub(super) fn is_remote(kind: &str) -> bool {
-    !rules(kind).is_empty()
+pub(super) fn is_remote_source(kind: &str) -> bool {
+    !rules_for_source(kind).is_empty()
 }
 
 /// Checks the `source` in the field `kind` of the volume `name` at `path`.
-pub(super) fn validate(
+pub(super) fn validate_source(
     errors: &mut Errors,
     kind: &str,
     source: &Value,
@@ -98,10 +101,10 @@ pub(super) fn validate(
     path: &Path<'_>,
 ) {
     let path = path.child(kind);
-    for rule in rules(kind) {
+    for rule in rules_for_source(kind) {
         match *rule {
             Required(fields) => {
-                for field in fields.iter().filter(|field| is_empty(&source[field])) {
+                for field in fields.iter().filter(|field| is_missing_or_empty(&source[field])) {
                     errors.required(&path.child(field), "");
                 }
             }
@@ -116,7 +119,7 @@ pub(super) fn validate(
             OneOf(field, values) => {
                 errors.one_of(&path.child(field), source[field].as_str(), values)
             }
-            Secret(field) => secret(
+            Secret(field) => validate_secret_reference_field(
                 errors,
                 kind,
                 &source[field],
@@ -134,66 +137,84 @@ pub(super) fn validate(
 }
 
 /// Checks that a PersistentVolume, which has no namespace, names those of its Secrets.
-pub(super) fn secret_namespaces(errors: &mut Errors, kind: &str, source: &Value, path: &Path<'_>) {
+pub(super) fn validate_secret_namespaces(
+    errors: &mut Errors,
+    kind: &str,
+    source: &Value,
+    path: &Path<'_>,
+) {
     let path = path.child(kind);
-    for rule in rules(kind) {
+    for rule in rules_for_source(kind) {
         if let Secret(field) = rule {
-            secret(errors, kind, &source[field], ("namespace", dns1123_label), &path.child(field));
+            validate_secret_reference_field(
+                errors,
+                kind,
+                &source[field],
+                ("namespace", dns1123_label),
+                &path.child(field),
+            );
         }
     }
 }
 
-fn rules(kind: &str) -> &'static [Rule] {
-    SOURCES.iter().find(|(name, _)| *name == kind).map_or(&[], |(_, rules)| rules)
+fn rules_for_source(kind: &str) -> &'static [SourceRule] {
+    RULES_BY_SOURCE.iter().find(|(name, _)| *name == kind).map_or(&[], |(_, rules)| rules)
 }
 
-fn is_empty(value: &Value) -> bool {
+fn is_missing_or_empty(value: &Value) -> bool {
     text(value).is_empty() && items(value).is_empty()
 }
 
 /// Checks one part of a reference to a Secret. Only CSI asks for its format.
-fn secret(
+fn validate_secret_reference_field(
     errors: &mut Errors,
     kind: &str,
     reference: &Value,
     (part, rule): (&str, Format),
     path: &Path<'_>,
 ) {
-    match kind {
-        _ if reference.is_null() => {}
-        "csi" => errors.required_format(&path.child(part), text(&reference[part]), rule),
-        _ => errors.non_empty(text(&reference[part]), &path.child(part)),
+    if reference.is_null() {
+        return;
+    }
+    let value = text(&reference[part]);
+    if kind == "csi" {
+        errors.required_format(&path.child(part), value, rule);
+    } else {
+        errors.non_empty(value, &path.child(part));
     }
 }
 
-fn not_empty(value: &str) -> Vec<String> {
+fn non_empty_format_errors(value: &str) -> Vec<String> {
     Vec::from_iter(value.is_empty().then(|| "must not be empty".to_owned()))
 }
 
-fn azure_disk(errors: &mut Errors, disk: &Value, path: &Path<'_>) {
-    let start = if disk["kind"] == "Managed" { "/subscriptions/" } else { "https://" };
+fn validate_azure_disk_uri(errors: &mut Errors, disk: &Value, path: &Path<'_>) {
+    let prefix = if disk["kind"] == "Managed" { "/subscriptions/" } else { "https://" };
     let uri = text(&disk["diskURI"]);
-    if !uri.starts_with(start) {
-        errors.not_supported(&path.child("diskURI"), uri, &[&format!("{start}...")]);
+    if !uri.starts_with(prefix) {
+        errors.not_supported(&path.child("diskURI"), uri, &[&format!("{prefix}...")]);
     }
 }
 
-fn fibre_channel(errors: &mut Errors, source: &Value, path: &Path<'_>) {
-    let has_targets = !is_empty(&source["targetWWNs"]);
-    if has_targets != is_empty(&source["wwids"]) {
+fn validate_fibre_channel(errors: &mut Errors, source: &Value, path: &Path<'_>) {
+    let has_targets = !is_missing_or_empty(&source["targetWWNs"]);
+    let has_wwids = !is_missing_or_empty(&source["wwids"]);
+    if has_targets == has_wwids {
         errors.required(
             &path.child("targetWWNs"),
             "must specify either targetWWNs or wwids, but not both",
         );
     }
+    if !has_targets {
+        return;
+    }
     match source["lun"].as_i64() {
-        _ if !has_targets => {}
         Some(lun) => errors.in_range(&path.child("lun"), lun, 0, 255),
         None => errors.required(&path.child("lun"), "lun is required if targetWWNs is specified"),
     }
 }
 
-fn flex_options(errors: &mut Errors, source: &Value, path: &Path<'_>) {
+fn validate_flex_volume_options(errors: &mut Errors, source: &Value, path: &Path<'_>) {
     for (key, _) in source["options"].as_object().into_iter().flatten() {
         let domain = format!(".{}", key.split('/').next().unwrap_or_default().to_lowercase());
         if domain.ends_with(".kubernetes.io") || domain.ends_with(".k8s.io") {
@@ -203,9 +224,9 @@ fn flex_options(errors: &mut Errors, source: &Value, path: &Path<'_>) {
     }
 }
 
-fn flocker(errors: &mut Errors, source: &Value, path: &Path<'_>) {
+fn validate_flocker_dataset(errors: &mut Errors, source: &Value, path: &Path<'_>) {
     let name = text(&source["datasetName"]);
-    if name.is_empty() == is_empty(&source["datasetUUID"]) {
+    if name.is_empty() == is_missing_or_empty(&source["datasetUUID"]) {
         errors.required(path, "exactly one of datasetName and datasetUUID is required");
     }
     if name.contains('/') {
@@ -213,11 +234,11 @@ fn flocker(errors: &mut Errors, source: &Value, path: &Path<'_>) {
     }
 }
 
-fn git_directory(errors: &mut Errors, source: &Value, path: &Path<'_>) {
-    descending_path(errors, text(&source["directory"]), &path.child("directory"));
+fn validate_git_repo_directory(errors: &mut Errors, source: &Value, path: &Path<'_>) {
+    validate_relative_path(errors, text(&source["directory"]), &path.child("directory"));
 }
 
-fn chap(errors: &mut Errors, source: &Value, path: &Path<'_>) {
+fn validate_iscsi_chap_secret(errors: &mut Errors, source: &Value, path: &Path<'_>) {
     let authenticates = source["chapAuthDiscovery"] == true || source["chapAuthSession"] == true;
     if authenticates && source["secretRef"].is_null() {
         errors.required(&path.child("secretRef"), "");
@@ -225,19 +246,19 @@ fn chap(errors: &mut Errors, source: &Value, path: &Path<'_>) {
 }
 
 /// The format `iqn.2001-04.com.example:disk`, or an EUI or NAA identifier.
-fn iscsi_name(name: &str) -> Vec<String> {
+fn iscsi_name_errors(name: &str) -> Vec<String> {
     let is_id = |id: &str, length| {
         id.len() == length && id.bytes().all(|byte| byte.is_ascii_alphanumeric())
     };
     let is_qualified = |rest: &str| {
         let (date, rest) = rest.split_once('.')?;
-        let (authority, own) = rest.split_once(':')?;
+        let (authority, unique_name) = rest.split_once(':')?;
         Some(
             date.replace(|c: char| c.is_ascii_digit(), "0") == "0000-00"
                 && !authority.is_empty()
                 && authority.chars().all(|c| c.is_ascii_alphanumeric() || "-.".contains(c))
-                && !own.is_empty()
-                && !own.contains(|c: char| c.is_ascii_whitespace() || ",;*&$|".contains(c)),
+                && !unique_name.is_empty()
+                && !unique_name.contains(|c: char| c.is_ascii_whitespace() || ",;*&$|".contains(c)),
         )
     };
     match name.split_once('.') {
@@ -248,7 +269,7 @@ fn iscsi_name(name: &str) -> Vec<String> {
     }
 }
 
-fn quobyte(errors: &mut Errors, source: &Value, path: &Path<'_>) {
+fn validate_quobyte_source(errors: &mut Errors, source: &Value, path: &Path<'_>) {
     let is_host = |host: &str| {
         !host.contains([':', '[', ']']) || (host.starts_with('[') && host.ends_with(']'))
     };

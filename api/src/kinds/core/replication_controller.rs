@@ -6,7 +6,9 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use crate::catalogue::subresources::{SCALE, SCALE_PATHS, status};
 use crate::catalogue::{Part, Resource, Rules, ScalePaths, Typed, Validate};
 use crate::field::{Errors, SPEC, fill, or_default};
-use crate::kinds::apps::replica_set::{self, required_template, row, status_counts};
+use crate::kinds::apps::replica_set::{
+    self, table_row, validate_required_template, validate_status_counts,
+};
 use crate::kinds::core::pod::defaults;
 use crate::table::{self, Printer};
 use crate::validation::meta::selector_is_empty;
@@ -22,7 +24,7 @@ pub(crate) const ENTRY: Resource = Resource {
     categories: &["all"],
     subresources: &[SCALE, status("ReplicationController", "", "v1")],
     behaviour: &Typed::<ReplicationController> {
-        default: Some(default),
+        default: Some(set_defaults),
         rules: Rules::FULL,
         printer: &PRINTER,
         selectable: &["status.replicas"],
@@ -38,7 +40,7 @@ fn default(controller: &mut ReplicationController) {
     let Some(spec) = &mut controller.spec else { return };
     fill(&mut spec.replicas, 1);
     let Some(template) = &mut spec.template else { return };
-    defaults::pod_template(template);
+    defaults::fill_pod_template(template);
     let labels = template.metadata.as_ref().and_then(|meta| meta.labels.clone());
     if let Some(labels) = labels {
         if spec.selector.as_ref().is_none_or(|selector| selector.is_empty()) {
@@ -52,33 +54,39 @@ fn default(controller: &mut ReplicationController) {
 
 impl Validate for ReplicationController {
     fn validate(errors: &mut Errors, controller: &Self) {
-        replication_controller_spec(errors, &or_default(&controller.spec));
+        validate_spec(errors, &or_default(&controller.spec));
     }
 
     fn validate_update(errors: &mut Errors, new: &Self, _: &Self, part: Part) {
         if part == Part::Status {
-            let of = or_default(&new.status);
-            let parts = [of.fully_labeled_replicas, of.ready_replicas, of.available_replicas];
-            status_counts(errors, of.observed_generation, of.replicas, parts);
+            let status = or_default(&new.status);
+            let replica_counts =
+                [status.fully_labeled_replicas, status.ready_replicas, status.available_replicas];
+            validate_status_counts(
+                errors,
+                status.observed_generation,
+                status.replicas,
+                replica_counts,
+            );
         } else {
-            replication_controller_spec(errors, &or_default(&new.spec));
+            validate_spec(errors, &or_default(&new.spec));
         }
     }
 }
 
-fn replication_controller_spec(errors: &mut Errors, spec: &ReplicationControllerSpec) {
+fn validate_spec(errors: &mut Errors, spec: &ReplicationControllerSpec) {
     errors
         .counts(&SPEC, &[("minReadySeconds", spec.min_ready_seconds), ("replicas", spec.replicas)]);
     let selector = LabelSelector { match_labels: spec.selector.clone(), match_expressions: None };
     if selector_is_empty(&selector) {
         errors.required(&SPEC.child("selector"), "");
     }
-    required_template(errors, spec.template.as_ref(), &selector);
+    validate_required_template(errors, spec.template.as_ref(), &selector);
 }
 
 static PRINTER: Printer = Printer {
     columns: replica_set::PRINTER.columns,
-    row: |object, now| row(object, now, table::labels(&object["spec"]["selector"])),
+    row: |object, now| table_row(object, now, table::format_labels(&object["spec"]["selector"])),
 };
 
 #[cfg(test)]
@@ -95,7 +103,7 @@ mod tests {
             "spec": {"template": {"metadata": {"labels": {"app": "web"}}, "spec": {"containers": []}}},
         }))
         .unwrap();
-        default(&mut object);
+        set_defaults(&mut object);
         assert_eq!(object.metadata.labels.unwrap()["app"], "web");
         assert_eq!(object.spec.unwrap().selector.unwrap()["app"], "web");
     }
@@ -110,9 +118,9 @@ mod tests {
                     "spec": {"containers": [{"name": "c", "image": "nginx"}]},
                 }},
             }),
-            default,
+            default: set_defaults,
         };
-        kind.creates(&[
+        kind.assert_create_cases(&[
             (
                 "/spec/selector",
                 json!({"app": "other"}),
@@ -124,6 +132,9 @@ mod tests {
                 &["spec.selector: Required", "spec.template: Required"],
             ),
         ]);
-        kind.updates(Part::Main, &[("/spec/replicas", json!(-1), &["spec.replicas: Invalid"])]);
+        kind.assert_update_cases(
+            Part::Main,
+            &[("/spec/replicas", json!(-1), &["spec.replicas: Invalid"])],
+        );
     }
 }

@@ -20,7 +20,7 @@ pub(crate) const ENTRY: Resource = Resource {
     short_names: &["quota"],
     subresources: &[status("ResourceQuota", "", "v1")],
     behaviour: &Typed::<ResourceQuota> {
-        default: Some(default),
+        default: Some(set_defaults),
         rules: Rules::STATUS,
         printer: &PRINTER,
         ..Typed::validated()
@@ -28,9 +28,9 @@ pub(crate) const ENTRY: Resource = Resource {
     ..Resource::BASE
 };
 
-fn default(quota: &mut ResourceQuota) {
+fn set_defaults(quota: &mut ResourceQuota) {
     if let Some(spec) = &mut quota.spec {
-        resources::round_up([&mut spec.hard]);
+        resources::round_up_to_millis([&mut spec.hard]);
     }
 }
 
@@ -46,27 +46,34 @@ impl Validate for ResourceQuota {
             "VolumeAttributesClass",
         ];
         let spec = or_default(&quota.spec);
-        quota_amounts(errors, spec.hard.as_ref(), &SPEC.child("hard"));
+        validate_quota_amounts(errors, spec.hard.as_ref(), &SPEC.child("hard"));
         let scopes = list(&spec.scopes);
         let path = SPEC.child("scopes");
-        let limited = || spec.hard.iter().flatten().map(|(resource, _)| resource.as_str());
+        let limited_resources =
+            || spec.hard.iter().flatten().map(|(resource, _)| resource.as_str());
         for scope in scopes {
             if !SCOPES.contains(&scope.as_str()) {
                 errors.invalid(&path, json(scopes), "unsupported scope");
             }
-            for _ in limited().filter(|resource| !suits(scope, resource)) {
-                errors.invalid(&path, json(scopes), UNSUITED);
+            for _ in
+                limited_resources().filter(|resource| !scope_supports_resource(scope, resource))
+            {
+                errors.invalid(&path, json(scopes), UNSUPPORTED_SCOPE_MESSAGE);
             }
         }
-        conflicts(errors, &scopes.iter().map(String::as_str).collect(), &path);
+        reject_conflicting_scopes(errors, &scopes.iter().map(String::as_str).collect(), &path);
         let selector = or_default(&spec.scope_selector);
         let path = SPEC.child("scopeSelector.matchExpressions");
-        let selected = list(&selector.match_expressions).iter().map(|one| one.scope_name.as_str());
-        conflicts(errors, &selected.collect(), &path);
+        let selected_scopes = list(&selector.match_expressions)
+            .iter()
+            .map(|requirement| requirement.scope_name.as_str());
+        reject_conflicting_scopes(errors, &selected_scopes.collect(), &path);
         for requirement in list(&selector.match_expressions) {
-            scope_requirement(errors, requirement, &SCOPES, &path);
-            for _ in limited().filter(|resource| !suits(&requirement.scope_name, resource)) {
-                errors.invalid(&path, json(&selector), UNSUITED);
+            validate_scope_requirement(errors, requirement, &SCOPES, &path);
+            for _ in limited_resources()
+                .filter(|resource| !scope_supports_resource(&requirement.scope_name, resource))
+            {
+                errors.invalid(&path, json(&selector), UNSUPPORTED_SCOPE_MESSAGE);
             }
         }
     }
@@ -76,7 +83,7 @@ impl Validate for ResourceQuota {
         if part == Part::Status {
             let status = or_default(&new.status);
             for (field, amounts) in [("status.hard", &status.hard), ("status.used", &status.used)] {
-                quota_amounts(errors, amounts.as_ref(), &Path::root(field));
+                validate_quota_amounts(errors, amounts.as_ref(), &Path::root(field));
             }
             return;
         }
@@ -90,7 +97,7 @@ impl Validate for ResourceQuota {
 }
 
 /// Resources whose names need no group prefix.
-const STANDARD: [&str; 19] = [
+const STANDARD_QUOTA_RESOURCES: [&str; 19] = [
     "cpu",
     "memory",
     "ephemeral-storage",
@@ -113,12 +120,12 @@ const STANDARD: [&str; 19] = [
 ];
 
 /// Whether quotas know a resource without a group prefix.
-pub(super) fn is_standard(name: &str) -> bool {
-    STANDARD.contains(&name)
+pub(super) fn is_standard_quota_resource(name: &str) -> bool {
+    STANDARD_QUOTA_RESOURCES.contains(&name)
         || resources::is_huge_page(name.strip_prefix("requests.").unwrap_or(name))
 }
 
-fn conflicts(errors: &mut Errors, scopes: &BTreeSet<&str>, path: &Path<'_>) {
+fn reject_conflicting_scopes(errors: &mut Errors, scopes: &BTreeSet<&str>, path: &Path<'_>) {
     for pair in [["BestEffort", "NotBestEffort"], ["Terminating", "NotTerminating"]] {
         if pair.iter().all(|scope| scopes.contains(scope)) {
             errors.invalid(path, json(scopes), "conflicting scopes");
@@ -126,15 +133,15 @@ fn conflicts(errors: &mut Errors, scopes: &BTreeSet<&str>, path: &Path<'_>) {
     }
 }
 
-const UNSUITED: &str = "unsupported scope applied to resource";
+const UNSUPPORTED_SCOPE_MESSAGE: &str = "unsupported scope applied to resource";
 
 /// Whether objects in a scope can use a resource. Resources that upstream does not
 /// define are always accepted.
-fn suits(scope: &str, resource: &str) -> bool {
+fn scope_supports_resource(scope: &str, resource: &str) -> bool {
     const COMPUTE: [&str; 6] =
         ["cpu", "memory", "requests.cpu", "requests.memory", "limits.cpu", "limits.memory"];
     const STORAGE: [&str; 2] = ["persistentvolumeclaims", "requests.storage"];
-    if !is_standard(resource) {
+    if !is_standard_quota_resource(resource) {
         return true;
     }
     match scope {
@@ -144,7 +151,7 @@ fn suits(scope: &str, resource: &str) -> bool {
     }
 }
 
-fn scope_requirement(
+fn validate_scope_requirement(
     errors: &mut Errors,
     requirement: &ScopedResourceSelectorRequirement,
     scopes: &[&str],
@@ -179,16 +186,16 @@ fn scope_requirement(
     }
 }
 
-fn quota_amounts(errors: &mut Errors, amounts: Option<&ResourceList>, path: &Path<'_>) {
+fn validate_quota_amounts(errors: &mut Errors, amounts: Option<&ResourceList>, path: &Path<'_>) {
     for (name, quantity) in amounts.into_iter().flatten() {
         let path = path.key(name);
         let messages = names::qualified_name(name);
         let well_formed = messages.is_empty();
         errors.invalid_each(&path, name, messages);
-        if well_formed && !name.contains('/') && !is_standard(name) {
+        if well_formed && !name.contains('/') && !is_standard_quota_resource(name) {
             errors.invalid(&path, name.as_str(), "must be a standard resource for quota");
         }
-        resources::amount(errors, name, quantity, &path);
+        resources::validate_resource_quantity(errors, name, quantity, &path);
     }
 }
 
@@ -231,7 +238,7 @@ mod tests {
             minimal: json!({"metadata": {"name": "q", "namespace": "dev"}, "spec": {"hard": {"pods": "10", "requests.cpu": "1500m", "count/jobs.batch": "3"}}}),
             default: |_| {},
         };
-        kind.creates(&[
+        kind.assert_create_cases(&[
             ("/spec/hard", json!({"pods": "1.5"}), &["spec.hard[pods]: Invalid: must be an integer"]),
             (
                 "/spec/hard",
@@ -270,7 +277,7 @@ mod tests {
             ),
             ("/spec", json!({"hard": {"pods": "1"}, "scopes": ["BestEffort"]}), &[]),
         ]);
-        kind.updates(
+        kind.assert_update_cases(
             Part::Main,
             &[(
                 "/spec/scopes",

@@ -8,7 +8,9 @@ use serde_json::Value;
 
 use crate::catalogue::{Part, Resource, Typed, Validate};
 use crate::field::{Errors, Path, fill_text, text};
-use crate::kinds::core::config_map::{IMMUTABLE, MAX_BYTES, keys, stays_immutable};
+use crate::kinds::core::config_map::{
+    IMMUTABLE_OBJECT_MESSAGE, MAX_BYTES, count_keys, reject_unsetting_immutable,
+};
 use crate::table::{self, AGE, Column, NAME, Printer};
 use crate::validation::names;
 
@@ -18,7 +20,7 @@ pub(crate) const ENTRY: Resource = Resource {
     singular: "secret",
     encrypted: true,
     behaviour: &Typed::<Secret> {
-        default: Some(default),
+        default: Some(set_defaults),
         printer: &PRINTER,
         selectable: &["type"],
         ..Typed::validated()
@@ -38,8 +40,8 @@ fn default(secret: &mut Secret) {
 impl Validate for Secret {
     fn validate(errors: &mut Errors, secret: &Self) {
         let path = Path::root("data");
-        let none = BTreeMap::new();
-        let data = secret.data.as_ref().unwrap_or(&none);
+        let empty = BTreeMap::new();
+        let data = secret.data.as_ref().unwrap_or(&empty);
         for key in data.keys() {
             errors.format(&path.key(key), key, names::config_key);
         }
@@ -53,21 +55,22 @@ impl Validate for Secret {
         };
         match text(&secret.type_) {
             "kubernetes.io/service-account-token" => {
-                let annotations = Path::root("metadata.annotations");
+                let annotations_path = Path::root("metadata.annotations");
                 let key = "kubernetes.io/service-account.name";
-                let given = secret.metadata.annotations.as_ref();
-                if given.and_then(|given| given.get(key)).is_none_or(String::is_empty) {
-                    errors.required(&annotations.key(key), "");
+                let annotations = secret.metadata.annotations.as_ref();
+                let account_name = annotations.and_then(|annotations| annotations.get(key));
+                if account_name.is_none_or(String::is_empty) {
+                    errors.required(&annotations_path.key(key), "");
                 }
             }
             "kubernetes.io/dockercfg" => {
                 if let Some(value) = require(errors, ".dockercfg") {
-                    json_value(errors, value, &path.key(".dockercfg"));
+                    validate_json_value(errors, value, &path.key(".dockercfg"));
                 }
             }
             "kubernetes.io/dockerconfigjson" => {
                 if let Some(value) = require(errors, ".dockerconfigjson") {
-                    json_value(errors, value, &path.key(".dockerconfigjson"));
+                    validate_json_value(errors, value, &path.key(".dockerconfigjson"));
                 }
             }
             "kubernetes.io/basic-auth"
@@ -96,9 +99,9 @@ impl Validate for Secret {
     fn validate_update(errors: &mut Errors, new: &Self, old: &Self, _: Part) {
         errors.immutable(&Path::root("type"), &new.type_, &old.type_);
         if old.immutable == Some(true) {
-            stays_immutable(errors, new.immutable);
+            reject_unsetting_immutable(errors, new.immutable);
             if new.data.iter().flatten().ne(old.data.iter().flatten()) {
-                errors.forbidden(&Path::root("data"), IMMUTABLE);
+                errors.forbidden(&Path::root("data"), IMMUTABLE_OBJECT_MESSAGE);
             }
         }
         Self::validate(errors, new);
@@ -107,7 +110,7 @@ impl Validate for Secret {
 
 /// Checks a value that has to be JSON. The error message does not contain the
 /// secret value.
-fn json_value(errors: &mut Errors, value: &ByteString, path: &Path<'_>) {
+fn validate_json_value(errors: &mut Errors, value: &ByteString, path: &Path<'_>) {
     if let Err(error) = serde_json::from_slice::<Option<serde_json::Map<String, Value>>>(&value.0) {
         errors.invalid(path, "<secret contents redacted>", error.to_string());
     }
@@ -124,7 +127,7 @@ static PRINTER: Printer = Printer {
         vec![
             table::name(object),
             object["type"].clone(),
-            keys(&object["data"]).into(),
+            count_keys(&object["data"]).into(),
             table::age(object, now),
         ]
     },
@@ -141,7 +144,7 @@ mod tests {
     fn string_data_overrides_data() {
         let object = json!({"data": {"a": "eA=="}, "stringData": {"a": "y", "b": "z"}});
         let mut object: Secret = serde_json::from_value(object).unwrap();
-        default(&mut object);
+        set_defaults(&mut object);
         let object = serde_json::to_value(object).unwrap();
         assert_eq!(object["type"], "Opaque");
         assert_eq!(object["data"], json!({"a": "eQ==", "b": "eg=="}));
@@ -152,9 +155,9 @@ mod tests {
     fn secrets() {
         let kind = Kind::<Secret> {
             minimal: json!({"metadata": {"name": "s", "namespace": "dev"}, "data": {"a": "eA=="}}),
-            default,
+            default: set_defaults,
         };
-        kind.creates(&[
+        kind.assert_create_cases(&[
             ("/data/a b", json!("eA=="), &["data[a b]: Invalid: a valid config key"]),
             (
                 "/type",
@@ -178,21 +181,21 @@ mod tests {
                 &["metadata.annotations[kubernetes.io/service-account.name]: Required"],
             ),
         ]);
-        kind.creates_with(
+        kind.assert_create_errors(
             &[
                 ("/type", json!("kubernetes.io/dockerconfigjson")),
                 ("/stringData", json!({".dockerconfigjson": "{"})),
             ],
             &["data[.dockerconfigjson]: Invalid"],
         );
-        kind.updates(
+        kind.assert_update_cases(
             Part::Main,
             &[
                 ("/data/a", json!("eQ=="), &[]),
                 ("/type", json!("mine"), &["type: Invalid: field is immutable"]),
             ],
         );
-        kind.updates_from(
+        kind.assert_update_cases_from(
             &[("/immutable", json!(true))],
             Part::Main,
             &[("/data/a", json!("eQ=="), &["data: Forbidden: field is immutable when"])],

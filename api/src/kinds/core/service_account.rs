@@ -2,7 +2,7 @@
 
 use k8s_openapi::api::core::v1::{ObjectReference, ServiceAccount};
 
-use crate::catalogue::subresources::sub;
+use crate::catalogue::subresources::new_subresource;
 use crate::catalogue::{Resource, Typed, Validate};
 use crate::field::Errors;
 use crate::table::{self, AGE, Column, NAME, Printer};
@@ -16,9 +16,15 @@ pub(crate) const ENTRY: Resource = Resource {
     returns_deleted: true,
     warn: Some(warnings::service_account),
     short_names: &["sa"],
-    subresources: &[sub("token", "TokenRequest", "authentication.k8s.io", "v1", &["create"])],
+    subresources: &[new_subresource(
+        "token",
+        "TokenRequest",
+        "authentication.k8s.io",
+        "v1",
+        &["create"],
+    )],
     behaviour: &Typed::<ServiceAccount> {
-        default: Some(default),
+        default: Some(set_defaults),
         printer: &PRINTER,
         ..Typed::validated()
     },
@@ -62,6 +68,6 @@ mod tests {
             minimal: json!({"metadata": {"name": "robot", "namespace": "dev"}}),
             default: |_| {},
         };
-        kind.creates(&[("/metadata/name", json!("A"), &["metadata.name: Invalid"])]);
+        kind.assert_create_cases(&[("/metadata/name", json!("A"), &["metadata.name: Invalid"])]);
     }
 }

@@ -11,14 +11,14 @@ use crate::catalogue::{Part, find_kind};
 use crate::untyped::{items, text};
 
 #[test]
-fn writes_get_upstreams_verdicts() {
+fn writes_are_accepted_or_rejected_as_in_kubernetes() {
     for document in serde_yaml::Deserializer::from_str(include_str!("verdicts.yaml")) {
         let table = Value::deserialize(document).unwrap();
-        items(&table["cases"]).iter().for_each(|case| check(&table["object"], case));
+        items(&table["cases"]).iter().for_each(|case| run_case(&table["object"], case));
     }
 }
 
-fn check(object: &Value, case: &Value) {
+fn run_case(object: &Value, case: &Value) {
     let kind = find_kind("", "v1", text(&object["kind"])).unwrap();
     let patched = |object: &Value, patch: &Value| {
         let mut object = object.clone();
@@ -32,8 +32,12 @@ fn check(object: &Value, case: &Value) {
     object = patched(&object, case.get("create").unwrap_or(&json!({})));
     kind.behaviour.prepare_create(&mut object);
     let mut errors = kind.behaviour.validate_create(&object);
-    let is_spared = errors.is_empty() || case.get("portability").is_some();
-    assert_eq!(kind.validate_derived(&object).is_empty(), is_spared, "{case}: {errors:?}");
+    let is_valid_from_template = errors.is_empty() || case.get("portability").is_some();
+    assert_eq!(
+        kind.validate_derived(&object).is_empty(),
+        is_valid_from_template,
+        "{case}: {errors:?}"
+    );
     for (verb, part) in [("update", Part::Main), ("status", Part::Status)] {
         let Some(patch) = case.get(verb) else { continue };
         let old = object;
@@ -43,7 +47,7 @@ fn check(object: &Value, case: &Value) {
     }
     match case["refused"].as_str().or(case["portability"].as_str()) {
         Some(field) => {
-            assert!(errors.iter().any(|one| one.field.ends_with(field)), "{case}: {errors:?}")
+            assert!(errors.iter().any(|error| error.field.ends_with(field)), "{case}: {errors:?}")
         }
         None => assert_eq!(errors, [], "{case}"),
     }

@@ -6,12 +6,12 @@ use std::net::IpAddr;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use serde_json::Value;
 
-use super::networking::canonical_ip;
+use super::networking::canonical_ip_errors;
 use crate::catalogue::{Part, Resource, Rules, Typed, Validate};
 use crate::field::{Errors, Path, fill, json, list, text};
 use crate::table::{self, AGE, Column, NAME, Printer, UNSET};
 use crate::untyped::items;
-use crate::validation::lists::{at_most, distinct};
+use crate::validation::lists::{reject_duplicate_keys, validate_bounded_list};
 use crate::validation::meta::label_key;
 use crate::validation::names;
 use crate::warnings;
@@ -33,7 +33,7 @@ const ENTRY: Resource = Resource {
     singular: "endpointslice",
     warn: Some(warnings::endpoint_slice),
     behaviour: &Typed::<EndpointSlice> {
-        default: Some(default),
+        default: Some(set_defaults),
         rules: Rules::GENERATION,
         printer: &PRINTER,
         ..Typed::validated()
@@ -41,7 +41,7 @@ const ENTRY: Resource = Resource {
     ..Resource::BASE
 };
 
-fn default(slice: &mut EndpointSlice) {
+fn set_defaults(slice: &mut EndpointSlice) {
     for port in slice.ports.iter_mut().flatten() {
         fill(&mut port.name, String::new());
         fill(&mut port.protocol, "TCP".to_owned());
@@ -50,10 +50,14 @@ fn default(slice: &mut EndpointSlice) {
 
 impl Validate for EndpointSlice {
     fn validate(errors: &mut Errors, slice: &Self) {
-        let kind = slice.address_type.as_str();
-        errors.required_one_of(&Path::root("addressType"), Some(kind), &["FQDN", "IPv4", "IPv6"]);
-        slice_endpoints(errors, slice, kind);
-        slice_ports(errors, slice);
+        let address_type = slice.address_type.as_str();
+        errors.required_one_of(
+            &Path::root("addressType"),
+            Some(address_type),
+            &["FQDN", "IPv4", "IPv6"],
+        );
+        validate_endpoints(errors, slice, address_type);
+        validate_ports(errors, slice);
     }
 
     /// Checks an update of an EndpointSlice: the address type is immutable.
@@ -63,7 +67,7 @@ impl Validate for EndpointSlice {
     }
 }
 
-fn slice_endpoints(errors: &mut Errors, slice: &EndpointSlice, kind: &str) {
+fn validate_endpoints(errors: &mut Errors, slice: &EndpointSlice, address_type: &str) {
     let path = Path::root("endpoints");
     if slice.endpoints.len() > MAX_ENDPOINTS {
         errors.too_many(&path, slice.endpoints.len(), MAX_ENDPOINTS);
@@ -78,7 +82,7 @@ fn slice_endpoints(errors: &mut Errors, slice: &EndpointSlice, kind: &str) {
             _ => {}
         }
         for (index, address) in endpoint.addresses.iter().enumerate() {
-            slice_address(errors, address, kind, &addresses.index(index));
+            validate_endpoint_address(errors, address, address_type, &addresses.index(index));
         }
         if let Some(node) = &endpoint.node_name {
             errors.format(&path.child("nodeName"), node, names::dns1123_subdomain);
@@ -91,36 +95,58 @@ fn slice_endpoints(errors: &mut Errors, slice: &EndpointSlice, kind: &str) {
         if let Some(hostname) = &endpoint.hostname {
             errors.format(&path.child("hostname"), hostname, names::dns1123_label);
         }
-        if let Some(given) = &endpoint.hints {
-            let zones: Vec<_> = list(&given.for_zones).iter().map(|zone| &zone.name).collect();
-            hints(errors, &zones, &path.child("hints.forZones"), names::label_value);
-            let nodes: Vec<_> = list(&given.for_nodes).iter().map(|node| &node.name).collect();
-            hints(errors, &nodes, &path.child("hints.forNodes"), names::dns1123_subdomain);
+        if let Some(endpoint_hints) = &endpoint.hints {
+            let zones: Vec<_> =
+                list(&endpoint_hints.for_zones).iter().map(|zone| &zone.name).collect();
+            validate_topology_hints(
+                errors,
+                &zones,
+                &path.child("hints.forZones"),
+                names::label_value,
+            );
+            let nodes: Vec<_> =
+                list(&endpoint_hints.for_nodes).iter().map(|node| &node.name).collect();
+            validate_topology_hints(
+                errors,
+                &nodes,
+                &path.child("hints.forNodes"),
+                names::dns1123_subdomain,
+            );
         }
     }
 }
 
-fn hints(errors: &mut Errors, hints: &[&String], path: &Path<'_>, format: fn(&str) -> Vec<String>) {
-    at_most(errors, MAX_HINTS, hints, path, |errors, name, path| {
+fn validate_topology_hints(
+    errors: &mut Errors,
+    hints: &[&String],
+    path: &Path<'_>,
+    format: fn(&str) -> Vec<String>,
+) {
+    validate_bounded_list(errors, MAX_HINTS, hints, path, |errors, name, path| {
         errors.format(&path.child("name"), name, format);
     });
-    distinct(errors, hints, path, Some("name"));
+    reject_duplicate_keys(errors, hints, path, Some("name"));
 }
 
-fn slice_address(errors: &mut Errors, value: &str, kind: &str, path: &Path<'_>) {
-    match (kind, value.parse::<IpAddr>()) {
-        ("IPv4", Ok(IpAddr::V4(_))) => reachable_ip(errors, value, path),
+fn validate_endpoint_address(
+    errors: &mut Errors,
+    value: &str,
+    address_type: &str,
+    path: &Path<'_>,
+) {
+    match (address_type, value.parse::<IpAddr>()) {
+        ("IPv4", Ok(IpAddr::V4(_))) => validate_endpoint_ip(errors, value, path),
         ("IPv6", Ok(IpAddr::V6(_))) => {
-            errors.format(path, value, canonical_ip);
-            reachable_ip(errors, value, path);
+            errors.format(path, value, canonical_ip_errors);
+            validate_endpoint_ip(errors, value, path);
         }
         ("IPv4", Ok(_)) => errors.invalid(path, value, "must be an IPv4 address"),
         ("IPv6", Ok(_)) => errors.invalid(path, value, "must be an IPv6 address"),
         ("IPv4" | "IPv6", Err(_)) => errors.format(path, value, names::ip),
         ("FQDN", _) => {
-            let bare = value.strip_suffix('.').unwrap_or(value);
-            errors.invalid_each(path, value, names::dns1123_subdomain(bare));
-            if !bare.contains('.') {
+            let domain = value.strip_suffix('.').unwrap_or(value);
+            errors.invalid_each(path, value, names::dns1123_subdomain(domain));
+            if !domain.contains('.') {
                 errors.invalid(
                     path,
                     value,
@@ -132,7 +158,7 @@ fn slice_address(errors: &mut Errors, value: &str, kind: &str, path: &Path<'_>) 
     }
 }
 
-fn slice_ports(errors: &mut Errors, slice: &EndpointSlice) {
+fn validate_ports(errors: &mut Errors, slice: &EndpointSlice) {
     let ports = list(&slice.ports);
     let path = Path::root("ports");
     if ports.len() > MAX_PORTS {
@@ -158,7 +184,7 @@ fn slice_ports(errors: &mut Errors, slice: &EndpointSlice) {
 
 /// Refuses addresses that never lead to another machine, such as loopback ones.
 /// They would expose local ports of the node to the author of an endpoint.
-pub(crate) fn reachable_ip(errors: &mut Errors, value: &str, path: &Path<'_>) {
+pub(crate) fn validate_endpoint_ip(errors: &mut Errors, value: &str, path: &Path<'_>) {
     let Ok(address) = value.parse::<IpAddr>() else {
         errors.format(path, value, names::ip);
         return;
@@ -170,11 +196,13 @@ pub(crate) fn reachable_ip(errors: &mut Errors, value: &str, path: &Path<'_>) {
         let detail = "may not be in the loopback range (127.0.0.0/8, ::1/128)";
         errors.invalid(path, value, detail);
     }
-    let (link_local, local_multicast) = match address {
-        IpAddr::V4(address) => (address.is_link_local(), address.octets()[..3] == [224, 0, 0]),
-        IpAddr::V6(address) => {
-            (address.is_unicast_link_local(), address.segments()[0] & 0xff0f == 0xff02)
-        }
+    let link_local = match address {
+        IpAddr::V4(address) => address.is_link_local(),
+        IpAddr::V6(address) => address.is_unicast_link_local(),
+    };
+    let local_multicast = match address {
+        IpAddr::V4(address) => address.octets()[..3] == [224, 0, 0],
+        IpAddr::V6(address) => address.segments()[0] & 0xff0f == 0xff02,
     };
     if link_local {
         let detail = "may not be in the link-local range (169.254.0.0/16, fe80::/10)";
@@ -207,8 +235,8 @@ static PRINTER: Printer = Printer {
         vec![
             table::name(object),
             object["addressType"].clone(),
-            table::some_of(&ports, 3, UNSET).into(),
-            table::some_of(&addresses, 3, UNSET).into(),
+            table::join_at_most(&ports, 3, UNSET).into(),
+            table::join_at_most(&addresses, 3, UNSET).into(),
             table::age(object, now),
         ]
     },
@@ -230,9 +258,9 @@ mod tests {
                 "endpoints": [{"addresses": ["10.244.0.5"]}],
                 "ports": [{"port": 80}],
             }),
-            default,
+            default: set_defaults,
         };
-        kind.creates(&[
+        kind.assert_create_cases(&[
             ("/addressType", json!(null), &["addressType: Required"]),
             (
                 "/addressType",
@@ -248,7 +276,7 @@ mod tests {
             ("/ports", json!([{"port": 1}, {"port": 2}]), &["ports[1].name: Duplicate"]),
             ("/ports/0/protocol", json!("x"), &["ports[0].protocol: NotSupported"]),
         ]);
-        kind.updates(
+        kind.assert_update_cases(
             Part::Main,
             &[("/addressType", json!("FQDN"), &["addressType: Invalid: field is immutable"])],
         );

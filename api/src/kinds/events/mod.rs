@@ -13,7 +13,7 @@ use crate::validation::condition;
 use crate::versions::convert::events;
 
 /// Fields by which events can be selected in this view.
-const FIELDS: &[&str] = &[
+const SELECTABLE_FIELDS: &[&str] = &[
     "reason",
     "regarding.apiVersion",
     "regarding.fieldPath",
@@ -26,7 +26,7 @@ const FIELDS: &[&str] = &[
     "type",
 ];
 
-const VIEW: Legacy = Legacy {
+const VIEW_OF_CORE_EVENTS: Legacy = Legacy {
     current: ("", "v1", "events"),
     own_type: true,
     reshaped: true,
@@ -46,15 +46,15 @@ const ENTRY: Resource = Resource {
     singular: "event",
     created_by_update: true,
     short_names: &["ev"],
-    behaviour: &Typed::<Event> { selectable: FIELDS, ..Typed::validated() },
-    legacy: Some(&VIEW),
+    behaviour: &Typed::<Event> { selectable: SELECTABLE_FIELDS, ..Typed::validated() },
+    legacy: Some(&VIEW_OF_CORE_EVENTS),
     ..Resource::BASE
 };
 
 /// The rules that this view adds to those of core events. Errors name the core fields.
 impl Validate for Event {
     fn validate(errors: &mut Errors, event: &Self) {
-        series(errors, event);
+        validate_series(errors, event);
         if event.event_time.is_none() {
             errors.required(&Path::root("eventTime"), "");
         }
@@ -77,7 +77,7 @@ impl Validate for Event {
     /// Only the series and the metadata can change.
     fn validate_update(errors: &mut Errors, new: &Self, old: &Self, _: Part) {
         if new.series != old.series {
-            series(errors, new);
+            validate_series(errors, new);
         }
         let mut new = json(new);
         let mut old = json(old);
@@ -86,17 +86,17 @@ impl Validate for Event {
         let fields =
             [&new, &old].into_iter().filter_map(Value::as_object).flat_map(|map| map.keys());
         for field in fields.collect::<BTreeSet<_>>() {
-            let shown = match field.as_str() {
+            let name_in_error = match field.as_str() {
                 "metadata" | "series" => continue,
                 "reportingComponent" => "reportingController",
                 other => other,
             };
-            errors.immutable(&Path::root(shown), &new[field], &old[field]);
+            errors.immutable(&Path::root(name_in_error), &new[field], &old[field]);
         }
     }
 }
 
-fn series(errors: &mut Errors, event: &Event) {
+fn validate_series(errors: &mut Errors, event: &Event) {
     let Some(series) = &event.series else { return };
     if series.count < 2 {
         errors.invalid(&Path::root("series.count"), "", "should be at least 2");
@@ -128,7 +128,7 @@ mod tests {
             }),
             default: |_| {},
         };
-        kind.creates(&[
+        kind.assert_create_cases(&[
             ("/eventTime", json!(null), &["eventTime: Required"]),
             ("/type", json!("x"), &["type: Invalid"]),
         ]);

@@ -4,12 +4,12 @@ use k8s_openapi::api::flowcontrol::v1::{
     FlowSchema, PolicyRulesWithSubjects, ResourcePolicyRule, Subject,
 };
 
-use super::{EXEMPT, FLOWCONTROL, condition_types};
+use super::{EXEMPT, FLOWCONTROL, validate_condition_types};
 use crate::catalogue::subresources::status;
 use crate::catalogue::{Part, Resource, Rules, Typed, Validate};
 use crate::field::{Errors, Path, SPEC, fill_nonzero, json, list, or_default, text};
 use crate::table::{self, AGE, Column, NAME, NONE, Printer};
-use crate::validation::lists::{each, lone_wildcard};
+use crate::validation::lists::{reject_values_beside_wildcard, validate_each};
 use crate::validation::{MetaRules, names};
 
 pub(crate) const ENTRY: Resource = Resource {
@@ -20,7 +20,7 @@ pub(crate) const ENTRY: Resource = Resource {
     namespaced: false,
     subresources: &[status("FlowSchema", "flowcontrol.apiserver.k8s.io", "v1")],
     behaviour: &Typed::<FlowSchema> {
-        default: Some(default),
+        default: Some(set_defaults),
         rules: Rules::FULL,
         printer: &PRINTER,
         ..Typed::validated()
@@ -28,7 +28,7 @@ pub(crate) const ENTRY: Resource = Resource {
     ..FLOWCONTROL
 };
 
-fn default(schema: &mut FlowSchema) {
+fn set_defaults(schema: &mut FlowSchema) {
     fill_nonzero(&mut schema.spec.get_or_insert_default().matching_precedence, 1000);
 }
 
@@ -57,7 +57,7 @@ impl Validate for FlowSchema {
             let path = SPEC.child("distinguisherMethod.type");
             errors.one_of(&path, Some(&method.type_), &["ByNamespace", "ByUser"]);
         }
-        each(errors, list(&spec.rules), &SPEC.child("rules"), policy_rules);
+        validate_each(errors, list(&spec.rules), &SPEC.child("rules"), validate_policy_rules);
     }
 
     fn validate_update(errors: &mut Errors, new: &Self, _: &Self, part: Part) {
@@ -65,54 +65,64 @@ impl Validate for FlowSchema {
             return Self::validate(errors, new);
         }
         let status = or_default(&new.status);
-        condition_types(errors, list(&status.conditions).iter().map(|it| text(&it.type_)));
+        validate_condition_types(
+            errors,
+            list(&status.conditions).iter().map(|condition| text(&condition.type_)),
+        );
     }
 }
 
-fn policy_rules(errors: &mut Errors, rule: &PolicyRulesWithSubjects, path: &Path<'_>) {
+fn validate_policy_rules(errors: &mut Errors, rule: &PolicyRulesWithSubjects, path: &Path<'_>) {
     if rule.subjects.is_empty() {
         errors.required(&path.child("subjects"), "subjects must contain at least one value");
     }
-    each(errors, &rule.subjects, &path.child("subjects"), subject);
-    let resources = list(&rule.resource_rules);
-    let others = list(&rule.non_resource_rules);
-    if resources.is_empty() && others.is_empty() {
+    validate_each(errors, &rule.subjects, &path.child("subjects"), validate_subject);
+    let resource_rules = list(&rule.resource_rules);
+    let non_resource_rules = list(&rule.non_resource_rules);
+    if resource_rules.is_empty() && non_resource_rules.is_empty() {
         let detail = "at least one of resourceRules and nonResourceRules has to be non-empty";
         errors.required(path, detail);
     }
-    each(errors, resources, &path.child("resourceRules"), resource_rule);
-    let rules = path.child("nonResourceRules");
-    for (index, rule) in others.iter().enumerate() {
-        let path = rules.index(index);
-        verbs(errors, &rule.verbs, &path.child("verbs"));
+    validate_each(errors, resource_rules, &path.child("resourceRules"), validate_resource_rule);
+    let rules_path = path.child("nonResourceRules");
+    for (index, rule) in non_resource_rules.iter().enumerate() {
+        let path = rules_path.index(index);
+        validate_verbs(errors, &rule.verbs, &path.child("verbs"));
         if rule.non_resource_urls.is_empty() {
             let detail = "nonResourceURLs must contain at least one value";
             errors.required(&path.child("nonResourceURLs"), detail);
         }
         let path = path.child("nonResourceURLs");
-        if !lone_wildcard(errors, &rule.non_resource_urls, &path, "non-resource URLs") {
-            each(errors, &rule.non_resource_urls, &path, |errors, it, path| url(errors, it, path));
+        if !reject_values_beside_wildcard(
+            errors,
+            &rule.non_resource_urls,
+            &path,
+            "non-resource URLs",
+        ) {
+            validate_each(errors, &rule.non_resource_urls, &path, |errors, url, path| {
+                validate_non_resource_url(errors, url, path);
+            });
         }
     }
 }
 
-fn subject(errors: &mut Errors, subject: &Subject, path: &Path<'_>) {
-    let given = [
+fn validate_subject(errors: &mut Errors, subject: &Subject, path: &Path<'_>) {
+    let subject_fields = [
         ("Group", "group", subject.group.is_some()),
         ("ServiceAccount", "serviceAccount", subject.service_account.is_some()),
         ("User", "user", subject.user.is_some()),
     ];
-    let kinds = given.map(|(kind, ..)| kind);
+    let kinds = subject_fields.map(|(kind, ..)| kind);
     let kind = subject.kind.as_str();
     if !kinds.contains(&kind) {
         return errors.not_supported(&path.child("kind"), kind, &kinds);
     }
-    for (of, field, is_given) in given {
-        if kind == of && !is_given {
+    for (field_kind, field, is_given) in subject_fields {
+        if kind == field_kind && !is_given {
             let detail = format!("{field} is required when subject kind is '{kind}'");
             errors.required(&path.child(field), detail);
-        } else if kind != of && is_given {
-            let detail = format!("{field} is forbidden when subject kind is not '{of}'");
+        } else if kind != field_kind && is_given {
+            let detail = format!("{field} is forbidden when subject kind is not '{field_kind}'");
             errors.forbidden(&path.child(field), detail);
         }
     }
@@ -138,13 +148,13 @@ fn subject(errors: &mut Errors, subject: &Subject, path: &Path<'_>) {
     }
 }
 
-fn resource_rule(errors: &mut Errors, rule: &ResourcePolicyRule, path: &Path<'_>) {
-    verbs(errors, &rule.verbs, &path.child("verbs"));
+fn validate_resource_rule(errors: &mut Errors, rule: &ResourcePolicyRule, path: &Path<'_>) {
+    validate_verbs(errors, &rule.verbs, &path.child("verbs"));
     for (field, values, detail) in [
         ("apiGroups", &rule.api_groups, "resource rules must supply at least one api group"),
         ("resources", &rule.resources, "resource rules must supply at least one resource"),
     ] {
-        lone_wildcard(errors, values, &path.child(field), field);
+        reject_values_beside_wildcard(errors, values, &path.child(field), field);
         if values.is_empty() {
             errors.required(&path.child(field), detail);
         }
@@ -156,14 +166,14 @@ fn resource_rule(errors: &mut Errors, rule: &ResourcePolicyRule, path: &Path<'_>
     }
     let namespaces = list(&rule.namespaces);
     let path = path.child("namespaces");
-    if !lone_wildcard(errors, namespaces, &path, "namespaces") {
-        each(errors, namespaces, &path, |errors, name, path| {
+    if !reject_values_beside_wildcard(errors, namespaces, &path, "namespaces") {
+        validate_each(errors, namespaces, &path, |errors, name, path| {
             errors.format(path, name, names::dns1123_label);
         });
     }
 }
 
-fn verbs(errors: &mut Errors, verbs: &[String], path: &Path<'_>) {
+fn validate_verbs(errors: &mut Errors, verbs: &[String], path: &Path<'_>) {
     const KNOWN: &[&str] = &[
         "create",
         "delete",
@@ -178,14 +188,14 @@ fn verbs(errors: &mut Errors, verbs: &[String], path: &Path<'_>) {
     if verbs.is_empty() {
         errors.required(path, "verbs must contain at least one value");
     }
-    if !lone_wildcard(errors, verbs, path, "verbs")
+    if !reject_values_beside_wildcard(errors, verbs, path, "verbs")
         && !verbs.iter().all(|verb| KNOWN.contains(&verb.as_str()))
     {
         errors.not_supported(path, json(verbs), KNOWN);
     }
 }
 
-fn url(errors: &mut Errors, url: &str, path: &Path<'_>) {
+fn validate_non_resource_url(errors: &mut Errors, url: &str, path: &Path<'_>) {
     let rules = [
         (!url.starts_with('/'), "must start with slash"),
         (url.contains(' '), "must not contain white-space"),
@@ -211,15 +221,15 @@ static PRINTER: Printer = Printer {
     ],
     row: |object, now| {
         let spec = &object["spec"];
-        let missing = table::condition(object, "Dangling")
+        let level_is_missing = table::condition(object, "Dangling")
             .map_or("?", |condition| table::text_or(&condition["status"], "?"));
         vec![
             table::name(object),
             spec["priorityLevelConfiguration"]["name"].clone(),
-            table::number(&spec["matchingPrecedence"]).into(),
+            table::integer_or_zero(&spec["matchingPrecedence"]).into(),
             table::text_or(&spec["distinguisherMethod"]["type"], NONE).into(),
             table::age(object, now),
-            missing.into(),
+            level_is_missing.into(),
         ]
     },
 };
@@ -241,9 +251,9 @@ mod tests {
                     "resourceRules": [{"verbs": ["*"], "apiGroups": ["*"], "resources": ["*"], "clusterScope": true}],
                 }],
             }}),
-            default,
+            default: set_defaults,
         };
-        kind.creates(&[
+        kind.assert_create_cases(&[
             (
                 "/spec/matchingPrecedence",
                 json!(10001),

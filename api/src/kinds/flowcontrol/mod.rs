@@ -5,7 +5,7 @@ mod priority_level_configuration;
 
 use crate::catalogue::Resource;
 use crate::field::{Errors, STATUS};
-use crate::validation::lists::{distinct, each};
+use crate::validation::lists::{reject_duplicate_keys, validate_each};
 use crate::validation::{MetaRules, names};
 
 const META: MetaRules = MetaRules::cluster(names::subdomain_name);
@@ -19,9 +19,11 @@ const FLOWCONTROL: Resource = Resource { group: "flowcontrol.apiserver.k8s.io", 
 pub(crate) const ENTRIES: &[Resource] = &[flow_schema::ENTRY, priority_level_configuration::ENTRY];
 
 /// Checks the types of the conditions in a status.
-fn condition_types<'a>(errors: &mut Errors, types: impl Iterator<Item = &'a str>) {
+fn validate_condition_types<'a>(errors: &mut Errors, types: impl Iterator<Item = &'a str>) {
     let types = Vec::from_iter(types);
     let path = STATUS.child("conditions");
-    distinct(errors, &types, &path, Some("type"));
-    each(errors, &types, &path, |errors, name, path| errors.non_empty(name, &path.child("type")));
+    reject_duplicate_keys(errors, &types, &path, Some("type"));
+    validate_each(errors, &types, &path, |errors, name, path| {
+        errors.non_empty(name, &path.child("type"))
+    });
 }

@@ -5,7 +5,7 @@ use k8s_openapi::api::flowcontrol::v1::{
 };
 use serde_json::Value;
 
-use super::{EXEMPT, FLOWCONTROL, condition_types};
+use super::{EXEMPT, FLOWCONTROL, validate_condition_types};
 use crate::catalogue::subresources::status;
 use crate::catalogue::{Part, Resource, Rules, Typed, Validate};
 use crate::field::{Errors, Path, SPEC, fill, fill_nonzero, list, or_default, text};
@@ -20,7 +20,7 @@ pub(crate) const ENTRY: Resource = Resource {
     namespaced: false,
     subresources: &[status("PriorityLevelConfiguration", "flowcontrol.apiserver.k8s.io", "v1")],
     behaviour: &Typed::<PriorityLevelConfiguration> {
-        default: Some(default),
+        default: Some(set_defaults),
         rules: Rules::FULL,
         printer: &PRINTER,
         ..Typed::validated()
@@ -28,7 +28,7 @@ pub(crate) const ENTRY: Resource = Resource {
     ..FLOWCONTROL
 };
 
-fn default(level: &mut PriorityLevelConfiguration) {
+fn set_defaults(level: &mut PriorityLevelConfiguration) {
     let Some(spec) = &mut level.spec else { return };
     if let Some(exempt) = &mut spec.exempt {
         fill(&mut exempt.nominal_concurrency_shares, 0);
@@ -86,7 +86,9 @@ impl Validate for PriorityLevelConfiguration {
                         let detail = "must not be empty when type is Limited";
                         errors.required(&SPEC.child("limited"), detail);
                     }
-                    Some(limited) => limits(errors, limited, &SPEC.child("limited")),
+                    Some(limited) => {
+                        validate_limited_level(errors, limited, &SPEC.child("limited"))
+                    }
                 }
             }
             _ => errors.not_supported(&SPEC.child("type"), kind, &["Exempt", "Limited"]),
@@ -98,11 +100,18 @@ impl Validate for PriorityLevelConfiguration {
             return Self::validate(errors, new);
         }
         let status = or_default(&new.status);
-        condition_types(errors, list(&status.conditions).iter().map(|it| text(&it.type_)));
+        validate_condition_types(
+            errors,
+            list(&status.conditions).iter().map(|condition| text(&condition.type_)),
+        );
     }
 }
 
-fn limits(errors: &mut Errors, limited: &LimitedPriorityLevelConfiguration, path: &Path<'_>) {
+fn validate_limited_level(
+    errors: &mut Errors,
+    limited: &LimitedPriorityLevelConfiguration,
+    path: &Path<'_>,
+) {
     let shares = limited.nominal_concurrency_shares.unwrap_or_default();
     if shares < 0 {
         let path = path.child("nominalConcurrencyShares");
@@ -126,12 +135,12 @@ fn limits(errors: &mut Errors, limited: &LimitedPriorityLevelConfiguration, path
             let detail = "must not be empty if limited.limitResponse.type is Limited";
             errors.required(&path.child("queuing"), detail);
         }
-        ("Queue", Some(queuing)) => queues(errors, queuing, &path.child("queuing")),
+        ("Queue", Some(queuing)) => validate_queuing(errors, queuing, &path.child("queuing")),
         (other, _) => errors.not_supported(&path.child("type"), other, &["Queue", "Reject"]),
     }
 }
 
-fn queues(errors: &mut Errors, queuing: &QueuingConfiguration, path: &Path<'_>) {
+fn validate_queuing(errors: &mut Errors, queuing: &QueuingConfiguration, path: &Path<'_>) {
     let fields = [
         ("queueLengthLimit", queuing.queue_length_limit),
         ("queues", queuing.queues),
@@ -143,16 +152,16 @@ fn queues(errors: &mut Errors, queuing: &QueuingConfiguration, path: &Path<'_>) 
             errors.invalid(&path.child(field), value, "must be positive");
         }
     }
-    let hand = queuing.hand_size.unwrap_or_default();
+    let hand_size = queuing.hand_size.unwrap_or_default();
     let queues = queuing.queues.unwrap_or_default();
-    if hand > queues {
+    if hand_size > queues {
         let detail = format!("should not be greater than queues ({queues})");
-        errors.invalid(&path.child("handSize"), hand, detail);
-    } else if f64::from(queues).log2() * f64::from(hand) > 60.0 {
+        errors.invalid(&path.child("handSize"), hand_size, detail);
+    } else if f64::from(queues).log2() * f64::from(hand_size) > 60.0 {
         let detail = format!(
-            "required entropy bits of deckSize {queues} and handSize {hand} should not be greater than 60"
+            "required entropy bits of deckSize {queues} and handSize {hand_size} should not be greater than 60"
         );
-        errors.invalid(&path.child("handSize"), hand, detail);
+        errors.invalid(&path.child("handSize"), hand_size, detail);
     }
     if queues > 10_000_000 {
         errors.invalid(&path.child("queues"), queues, "must not be greater than 10000000");
@@ -171,15 +180,15 @@ static PRINTER: Printer = Printer {
     ],
     row: |object, now| {
         let spec = &object["spec"];
-        let part = if spec["type"] == "Exempt" { &spec["exempt"] } else { &spec["limited"] };
-        let queuing = &part["limitResponse"]["queuing"];
+        let settings = if spec["type"] == "Exempt" { &spec["exempt"] } else { &spec["limited"] };
+        let queuing = &settings["limitResponse"]["queuing"];
         let or_none = |value: &Value| {
             value.as_i64().map_or_else(|| NONE.to_owned(), |value| value.to_string())
         };
         vec![
             table::name(object),
             spec["type"].clone(),
-            or_none(&part["nominalConcurrencyShares"]).into(),
+            or_none(&settings["nominalConcurrencyShares"]).into(),
             or_none(&queuing["queues"]).into(),
             or_none(&queuing["handSize"]).into(),
             or_none(&queuing["queueLengthLimit"]).into(),
@@ -201,9 +210,9 @@ mod tests {
             minimal: json!({"metadata": {"name": "l"}, "spec": {
                 "type": "Limited", "limited": {"limitResponse": {"type": "Queue", "queuing": {}}},
             }}),
-            default,
+            default: set_defaults,
         };
-        kind.creates(&[
+        kind.assert_create_cases(&[
             ("/spec/limited", json!(null), &["spec.limited: Required: must not be empty when type is Limited"]),
             (
                 "/spec/limited/limitResponse/type",

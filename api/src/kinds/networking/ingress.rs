@@ -2,13 +2,13 @@
 
 use k8s_openapi::api::networking::v1::{HTTPIngressPath, Ingress, IngressBackend, IngressSpec};
 
-use super::{NETWORKING, typed_reference};
+use super::{NETWORKING, validate_typed_reference};
 use crate::catalogue::subresources::status;
 use crate::catalogue::{Part, Resource, Rules, Typed, Validate};
 use crate::field::{Errors, Path, SPEC, STATUS, json, list, or_default, text};
 use crate::table::{self, AGE, Column, NAME, NONE, Printer};
 use crate::untyped::items;
-use crate::validation::lists::each;
+use crate::validation::lists::validate_each;
 use crate::validation::names;
 use crate::warnings;
 
@@ -26,11 +26,14 @@ pub(crate) const ENTRY: Resource = Resource {
 impl Validate for Ingress {
     fn validate(errors: &mut Errors, ingress: &Self) {
         let spec = or_default(&ingress.spec);
-        ingress_spec(errors, &spec);
+        validate_spec(errors, &spec);
         let annotation = "kubernetes.io/ingress.class";
-        let annotated =
-            ingress.metadata.annotations.as_ref().and_then(|given| given.get(annotation));
-        if let (Some(value), Some(class)) = (annotated, &spec.ingress_class_name)
+        let annotated_class = ingress
+            .metadata
+            .annotations
+            .as_ref()
+            .and_then(|annotations| annotations.get(annotation));
+        if let (Some(value), Some(class)) = (annotated_class, &spec.ingress_class_name)
             && value != class
         {
             let path = Path::root("annotations");
@@ -41,12 +44,12 @@ impl Validate for Ingress {
 
     fn validate_update(errors: &mut Errors, new: &Self, _: &Self, part: Part) {
         if part != Part::Status {
-            return ingress_spec(errors, &or_default(&new.spec));
+            return validate_spec(errors, &or_default(&new.spec));
         }
         let status = or_default(&new.status);
         let balancer = or_default(&status.load_balancer);
         let path = STATUS.child("loadBalancer.ingress");
-        each(errors, list(&balancer.ingress), &path, |errors, address, path| {
+        validate_each(errors, list(&balancer.ingress), &path, |errors, address, path| {
             let ip = text(&address.ip);
             let host = text(&address.hostname);
             errors.optional_format(&path.child("ip"), ip, names::ip);
@@ -60,28 +63,28 @@ impl Validate for Ingress {
     }
 }
 
-fn ingress_spec(errors: &mut Errors, spec: &IngressSpec) {
+fn validate_spec(errors: &mut Errors, spec: &IngressSpec) {
     let rules = list(&spec.rules);
     if rules.is_empty() && spec.default_backend.is_none() {
         let detail = "either `defaultBackend` or `rules` must be specified";
         errors.invalid(&SPEC, json(rules), detail);
     }
     if let Some(backend) = &spec.default_backend {
-        ingress_backend(errors, backend, &SPEC.child("defaultBackend"));
+        validate_backend(errors, backend, &SPEC.child("defaultBackend"));
     }
     let path = SPEC.child("rules");
     for (index, rule) in rules.iter().enumerate() {
         let path = path.index(index);
         let host = text(&rule.host);
         if !host.is_empty() {
-            ingress_host(errors, host, &path.child("host"));
+            validate_rule_host(errors, host, &path.child("host"));
         }
         let Some(http) = &rule.http else { continue };
         let path = path.child("http.paths");
         if http.paths.is_empty() {
             errors.required(&path, "");
         }
-        each(errors, &http.paths, &path, ingress_path);
+        validate_each(errors, &http.paths, &path, validate_http_path);
     }
     let path = SPEC.child("tls");
     for (index, tls) in list(&spec.tls).iter().enumerate() {
@@ -103,7 +106,7 @@ fn ingress_spec(errors: &mut Errors, spec: &IngressSpec) {
     }
 }
 
-fn ingress_host(errors: &mut Errors, host: &str, path: &Path<'_>) {
+fn validate_rule_host(errors: &mut Errors, host: &str, path: &Path<'_>) {
     if host.parse::<std::net::IpAddr>().is_ok() {
         errors.invalid(path, host, "must be a DNS name, not an IP address");
     } else if host.contains('*') {
@@ -113,30 +116,30 @@ fn ingress_host(errors: &mut Errors, host: &str, path: &Path<'_>) {
     }
 }
 
-fn ingress_path(errors: &mut Errors, http: &HTTPIngressPath, path: &Path<'_>) {
+fn validate_http_path(errors: &mut Errors, http: &HTTPIngressPath, path: &Path<'_>) {
     let value = text(&http.path);
-    let path_path = path.child("path");
+    let value_path = path.child("path");
     match http.path_type.as_str() {
         "" => return errors.required(&path.child("pathType"), "pathType must be specified"),
         "Exact" | "Prefix" => {
             if !value.starts_with('/') {
-                errors.invalid(&path_path, value, "must be an absolute path");
+                errors.invalid(&value_path, value, "must be an absolute path");
             }
             for sequence in ["//", "/./", "/../", "%2f", "%2F"] {
                 if value.contains(sequence) {
                     let detail = format!("must not contain '{sequence}'");
-                    errors.invalid(&path_path, value, detail);
+                    errors.invalid(&value_path, value, detail);
                 }
             }
             for suffix in ["/..", "/."] {
                 if value.ends_with(suffix) {
-                    errors.invalid(&path_path, value, format!("cannot end with '{suffix}'"));
+                    errors.invalid(&value_path, value, format!("cannot end with '{suffix}'"));
                 }
             }
         }
         "ImplementationSpecific" => {
             if !value.is_empty() && !value.starts_with('/') {
-                errors.invalid(&path_path, value, "must be an absolute path");
+                errors.invalid(&value_path, value, "must be an absolute path");
             }
         }
         other => errors.not_supported(
@@ -145,10 +148,10 @@ fn ingress_path(errors: &mut Errors, http: &HTTPIngressPath, path: &Path<'_>) {
             &["Exact", "ImplementationSpecific", "Prefix"],
         ),
     }
-    ingress_backend(errors, &http.backend, &path.child("backend"));
+    validate_backend(errors, &http.backend, &path.child("backend"));
 }
 
-fn ingress_backend(errors: &mut Errors, backend: &IngressBackend, path: &Path<'_>) {
+fn validate_backend(errors: &mut Errors, backend: &IngressBackend, path: &Path<'_>) {
     match (&backend.resource, &backend.service) {
         (Some(_), Some(_)) => {
             let detail = "cannot set both resource and service backends";
@@ -156,7 +159,7 @@ fn ingress_backend(errors: &mut Errors, backend: &IngressBackend, path: &Path<'_
         }
         (None, None) => errors.invalid(path, "", "resource or service backend is required"),
         (Some(resource), None) => {
-            typed_reference(
+            validate_typed_reference(
                 errors,
                 resource.api_group.as_deref(),
                 &resource.kind,
@@ -208,8 +211,8 @@ static PRINTER: Printer = Printer {
         vec![
             table::name(object),
             table::text_or(&spec["ingressClassName"], annotation.unwrap_or(NONE)).into(),
-            table::some_of(&hosts, 3, "*").into(),
-            table::balancer(object).unwrap_or_default().into(),
+            table::join_at_most(&hosts, 3, "*").into(),
+            table::load_balancer_addresses(object).unwrap_or_default().into(),
             ports.into(),
             table::age(object, now),
         ]
@@ -235,7 +238,7 @@ mod tests {
             default: |_| {},
         };
         let paths = "/spec/rules/0/http/paths/0";
-        kind.creates(&[
+        kind.assert_create_cases(&[
             ("/spec", json!({}), &["spec: Invalid: either `defaultBackend` or `rules` must be specified"]),
             ("/spec/rules/0/host", json!("1.2.3.4"), &["spec.rules[0].host: Invalid: must be a DNS name, not an IP address"]),
             ("/spec/rules/0/host", json!("*.example.com"), &[]),
@@ -250,7 +253,7 @@ mod tests {
             ("/spec/ingressClassName", json!("A"), &["spec.ingressClassName: Invalid"]),
             ("/spec/tls", json!([{"hosts": ["A"], "secretName": "B"}]), &["spec.tls[0].hosts[0]: Invalid", "spec.tls[0].secretName: Invalid"]),
         ]);
-        kind.updates(Part::Main, &[("/spec", json!({}), &["spec: Invalid"])]);
+        kind.assert_update_cases(Part::Main, &[("/spec", json!({}), &["spec: Invalid"])]);
     }
 
     #[test]

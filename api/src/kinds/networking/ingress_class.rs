@@ -3,7 +3,7 @@
 use k8s_openapi::api::networking::v1::IngressClass;
 use serde_json::Value;
 
-use super::{NETWORKING, typed_reference};
+use super::{NETWORKING, validate_typed_reference};
 use crate::catalogue::{Part, Resource, Rules, Typed, Validate};
 use crate::field::{Errors, SPEC, fill, or_default, text};
 use crate::table::{self, AGE, Column, NAME, NONE, Printer};
@@ -15,7 +15,7 @@ pub(crate) const ENTRY: Resource = Resource {
     singular: "ingressclass",
     namespaced: false,
     behaviour: &Typed::<IngressClass> {
-        default: Some(default),
+        default: Some(set_defaults),
         rules: Rules::GENERATION,
         printer: &PRINTER,
         ..Typed::validated()
@@ -23,7 +23,7 @@ pub(crate) const ENTRY: Resource = Resource {
     ..NETWORKING
 };
 
-fn default(class: &mut IngressClass) {
+fn set_defaults(class: &mut IngressClass) {
     if let Some(parameters) = class.spec.as_mut().and_then(|spec| spec.parameters.as_mut()) {
         fill(&mut parameters.scope, "Cluster".to_owned());
     }
@@ -40,7 +40,7 @@ impl Validate for IngressClass {
         errors.required_format(&path, controller, names::domain_prefixed);
         let Some(parameters) = &spec.parameters else { return };
         let path = SPEC.child("parameters");
-        typed_reference(
+        validate_typed_reference(
             errors,
             parameters.api_group.as_deref(),
             &parameters.kind,
@@ -112,9 +112,9 @@ mod tests {
     fn validation() {
         let kind = Kind::<IngressClass> {
             minimal: json!({"metadata": {"name": "nginx"}, "spec": {"controller": "k8s.io/nginx"}}),
-            default,
+            default: set_defaults,
         };
-        kind.creates(&[
+        kind.assert_create_cases(&[
             (
                 "/spec/controller",
                 json!("x"),
@@ -126,7 +126,7 @@ mod tests {
                 &["spec.parameters.namespace: Required: `parameters.scope` is set to 'Namespace'"],
             ),
         ]);
-        kind.updates(
+        kind.assert_update_cases(
             Part::Main,
             &[(
                 "/spec/controller",

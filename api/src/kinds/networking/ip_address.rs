@@ -24,7 +24,7 @@ pub(crate) const ENTRY: Resource = Resource {
 };
 
 impl Validate for IPAddress {
-    const META: MetaRules = MetaRules::cluster(|name, _| super::canonical_ip(name));
+    const META: MetaRules = MetaRules::cluster(|name, _| super::canonical_ip_errors(name));
 
     /// Checks a new IPAddress, whose name is the address.
     fn validate(errors: &mut Errors, address: &Self) {

@@ -26,7 +26,7 @@ pub(crate) const ENTRIES: &[Resource] = &[
 ];
 
 /// Checks a reference to an object of any kind.
-fn typed_reference(
+fn validate_typed_reference(
     errors: &mut Errors,
     group: Option<&str>,
     kind: &str,
@@ -41,7 +41,7 @@ fn typed_reference(
 }
 
 /// An address in its only accepted spelling, which the newer fields demand.
-pub(super) fn canonical_ip(value: &str) -> Vec<String> {
+pub(super) fn canonical_ip_errors(value: &str) -> Vec<String> {
     match value.parse::<IpAddr>().map(|address| address.to_canonical().to_string()) {
         Ok(canonical) if canonical == value => Vec::new(),
         Ok(canonical) => vec![format!("must be in canonical form ({canonical:?})")],

@@ -24,7 +24,7 @@ pub(crate) const ENTRY: Resource = Resource {
     warn: Some(warnings::network_policy),
     short_names: &["netpol"],
     behaviour: &Typed::<NetworkPolicy> {
-        default: Some(default),
+        default: Some(set_defaults),
         rules: Rules::GENERATION,
         printer: &PRINTER,
         ..Typed::validated()
@@ -34,7 +34,7 @@ pub(crate) const ENTRY: Resource = Resource {
 
 /// Fills in a NetworkPolicy. The policy types default to ingress, and to egress if
 /// there are rules for it.
-fn default(policy: &mut NetworkPolicy) {
+fn set_defaults(policy: &mut NetworkPolicy) {
     // `podSelector: {}` alone is an empty spec, which decoding has removed.
     let spec = policy.spec.get_or_insert_default();
     if spec.policy_types.as_ref().is_none_or(Vec::is_empty) {
@@ -53,13 +53,13 @@ fn default(policy: &mut NetworkPolicy) {
 
 impl Validate for NetworkPolicy {
     fn validate(errors: &mut Errors, policy: &Self) {
-        policy_rules(errors, &or_default(&policy.spec));
+        validate_spec(errors, &or_default(&policy.spec));
     }
 }
 
-fn policy_rules(errors: &mut Errors, spec: &NetworkPolicySpec) {
+fn validate_spec(errors: &mut Errors, spec: &NetworkPolicySpec) {
     label_selector(errors, spec.pod_selector.as_ref(), &SPEC.child("podSelector"));
-    let size = size(spec);
+    let size = count_rules_ports_and_selectors(spec);
     if size > MAX_SIZE {
         let detail = format!(
             "has {size} rules, ports and selectors, at most {MAX_SIZE} are allowed; use port ranges or fewer rules"
@@ -69,14 +69,14 @@ fn policy_rules(errors: &mut Errors, spec: &NetworkPolicySpec) {
     let path = SPEC.child("ingress");
     for (index, rule) in list(&spec.ingress).iter().enumerate() {
         let path = path.index(index);
-        policy_ports(errors, list(&rule.ports), &path.child("ports"));
-        policy_peers(errors, list(&rule.from), &path.child("from"));
+        validate_ports(errors, list(&rule.ports), &path.child("ports"));
+        validate_peers(errors, list(&rule.from), &path.child("from"));
     }
     let path = SPEC.child("egress");
     for (index, rule) in list(&spec.egress).iter().enumerate() {
         let path = path.index(index);
-        policy_ports(errors, list(&rule.ports), &path.child("ports"));
-        policy_peers(errors, list(&rule.to), &path.child("to"));
+        validate_ports(errors, list(&rule.ports), &path.child("ports"));
+        validate_peers(errors, list(&rule.to), &path.child("to"));
     }
     let types = list(&spec.policy_types);
     let path = SPEC.child("policyTypes");
@@ -91,7 +91,7 @@ fn policy_rules(errors: &mut Errors, spec: &NetworkPolicySpec) {
 }
 
 /// The number of rules, ports and selectors. Address blocks share one set, and are free.
-fn size(spec: &NetworkPolicySpec) -> usize {
+fn count_rules_ports_and_selectors(spec: &NetworkPolicySpec) -> usize {
     let ingress = list(&spec.ingress).iter().map(|rule| (&rule.ports, &rule.from));
     let egress = list(&spec.egress).iter().map(|rule| (&rule.ports, &rule.to));
     let sizes = ingress.chain(egress).map(|(ports, peers)| {
@@ -100,7 +100,7 @@ fn size(spec: &NetworkPolicySpec) -> usize {
     sizes.sum()
 }
 
-fn policy_ports(errors: &mut Errors, ports: &[NetworkPolicyPort], path: &Path<'_>) {
+fn validate_ports(errors: &mut Errors, ports: &[NetworkPolicyPort], path: &Path<'_>) {
     for (index, port) in ports.iter().enumerate() {
         let path = path.index(index);
         let protocol = port.protocol.as_deref();
@@ -132,41 +132,44 @@ fn policy_ports(errors: &mut Errors, ports: &[NetworkPolicyPort], path: &Path<'_
     }
 }
 
-fn policy_peers(errors: &mut Errors, peers: &[NetworkPolicyPeer], path: &Path<'_>) {
+fn validate_peers(errors: &mut Errors, peers: &[NetworkPolicyPeer], path: &Path<'_>) {
     for (index, peer) in peers.iter().enumerate() {
         let path = path.index(index);
-        let selects = peer.pod_selector.is_some() || peer.namespace_selector.is_some();
+        let has_selector = peer.pod_selector.is_some() || peer.namespace_selector.is_some();
         label_selector(errors, peer.pod_selector.as_ref(), &path.child("podSelector"));
         label_selector(errors, peer.namespace_selector.as_ref(), &path.child("namespaceSelector"));
         if let Some(block) = &peer.ip_block {
-            ip_block(errors, block, &path.child("ipBlock"));
-            if selects {
+            validate_ip_block(errors, block, &path.child("ipBlock"));
+            if has_selector {
                 let detail = "may not specify both ipBlock and another peer";
                 errors.forbidden(&path, detail);
             }
-        } else if !selects {
+        } else if !has_selector {
             errors.required(&path, "must specify a peer");
         }
     }
 }
 
-fn ip_block(errors: &mut Errors, block: &IPBlock, path: &Path<'_>) {
+fn validate_ip_block(errors: &mut Errors, block: &IPBlock, path: &Path<'_>) {
     let cidr_path = path.child("cidr");
     if block.cidr.is_empty() {
         errors.required(&cidr_path, "");
         return;
     }
     errors.format(&cidr_path, &block.cidr, names::cidr);
-    let Some(outer) = names::parse_cidr(&block.cidr) else { return };
+    let Some(network) = names::parse_cidr(&block.cidr) else { return };
+    let (_, prefix_length) = network;
     let path = path.child("except");
     for (index, except) in list(&block.except).iter().enumerate() {
         let path = path.index(index);
         errors.format(&path, except, names::cidr);
-        let within = names::parse_cidr(except).is_none_or(|inner| {
-            inner.1 > outer.1
-                && names::parse_cidr(&format!("{}/{}", inner.0, outer.1)) == Some(outer)
-        });
-        if !within {
+        let Some((except_address, except_prefix_length)) = names::parse_cidr(except) else {
+            continue;
+        };
+        // A subset has a longer prefix. Shortening that prefix must give the block's network.
+        let is_strict_subset = except_prefix_length > prefix_length
+            && names::parse_cidr(&format!("{except_address}/{prefix_length}")) == Some(network);
+        if !is_strict_subset {
             let detail = format!("must be a strict subset of `cidr` {}", block.cidr);
             errors.invalid(&path, except.as_str(), detail);
         }
@@ -178,7 +181,7 @@ static PRINTER: Printer = Printer {
     row: |object, now| {
         vec![
             table::name(object),
-            table::selector(&object["spec"]["podSelector"]).into(),
+            table::format_selector(&object["spec"]["podSelector"]).into(),
             table::age(object, now),
         ]
     },
@@ -202,7 +205,7 @@ mod tests {
         ];
         for (spec, expected) in cases {
             let mut policy: NetworkPolicy = serde_json::from_value(json!({"spec": spec})).unwrap();
-            default(&mut policy);
+            set_defaults(&mut policy);
             let spec = serde_json::to_value(policy.spec).unwrap();
             assert_eq!(spec["policyTypes"], expected, "{spec}");
         }
@@ -218,9 +221,9 @@ mod tests {
                     "ports": [{"port": 80}],
                 }]},
             }),
-            default,
+            default: set_defaults,
         };
-        kind.creates(&[
+        kind.assert_create_cases(&[
             ("/spec/ingress/0/from", json!([{}]), &["spec.ingress[0].from[0]: Required: must specify a peer"]),
             (
                 "/spec/ingress/0/from",

@@ -23,7 +23,7 @@ pub(crate) const ENTRY: Resource = Resource {
     namespaced: false,
     subresources: &[status("ServiceCIDR", "networking.k8s.io", "v1")],
     behaviour: &Typed::<ServiceCIDR> {
-        prepare: Some(prepare),
+        prepare: Some(mark_default_range_ready),
         rules: Rules { status_keeps_labels: true, ..Rules::STATUS },
         printer: &PRINTER,
         ..Typed::validated()
@@ -33,15 +33,15 @@ pub(crate) const ENTRY: Resource = Resource {
 
 /// Sets the condition `Ready` of the default range. Other ranges get no condition,
 /// since no addresses are allocated from them.
-fn prepare(range: &mut ServiceCIDR) {
-    let Some(since) = range.metadata.creation_timestamp.clone() else { return };
+fn mark_default_range_ready(range: &mut ServiceCIDR) {
+    let Some(created_at) = range.metadata.creation_timestamp.clone() else { return };
     if range.metadata.name.as_deref() == Some(DEFAULT_RANGE) {
         range.status.get_or_insert_default().conditions = Some(vec![Condition {
             type_: "Ready".to_owned(),
             status: "True".to_owned(),
             reason: "InUse".to_owned(),
             message: "Kubernetes Service CIDR is ready".to_owned(),
-            last_transition_time: since,
+            last_transition_time: created_at,
             observed_generation: None,
         }]);
     }
@@ -52,7 +52,7 @@ impl Validate for ServiceCIDR {
 
     /// Checks a new ServiceCIDR: one range of addresses, or one of each family.
     fn validate(errors: &mut Errors, cidr: &Self) {
-        service_ranges(errors, &or_default(&cidr.spec));
+        validate_cidrs(errors, &or_default(&cidr.spec));
     }
 
     /// Checks an update of a ServiceCIDR: ranges are immutable, except that a second
@@ -63,15 +63,16 @@ impl Validate for ServiceCIDR {
         }
         let new = or_default(&new.spec);
         let old = or_default(&old.spec);
-        service_ranges(errors, &new);
-        let grown = list(&old.cidrs).len() == 1 && list(&new.cidrs).starts_with(list(&old.cidrs));
-        if !grown {
+        validate_cidrs(errors, &new);
+        let keeps_single_old_range =
+            list(&old.cidrs).len() == 1 && list(&new.cidrs).starts_with(list(&old.cidrs));
+        if !keeps_single_old_range {
             errors.immutable(&SPEC.child("cidrs"), &new.cidrs, &old.cidrs);
         }
     }
 }
 
-fn service_ranges(errors: &mut Errors, spec: &ServiceCIDRSpec) {
+fn validate_cidrs(errors: &mut Errors, spec: &ServiceCIDRSpec) {
     let cidrs = list(&spec.cidrs);
     let path = SPEC.child("cidrs");
     if cidrs.is_empty() {
@@ -81,9 +82,9 @@ fn service_ranges(errors: &mut Errors, spec: &ServiceCIDRSpec) {
         errors.invalid(&path, json(cidrs), "may only hold up to 2 values");
     }
     for (index, cidr) in cidrs.iter().enumerate() {
-        let messages = match names::parse_cidr(cidr)
-            .map(|(first, bits)| format!("{}/{bits}", first.to_canonical()))
-        {
+        let canonical = names::parse_cidr(cidr)
+            .map(|(address, prefix_length)| format!("{}/{prefix_length}", address.to_canonical()));
+        let messages = match canonical {
             Some(canonical) if canonical != *cidr => {
                 vec![format!("must be in canonical form ({canonical:?})")]
             }
@@ -122,7 +123,7 @@ mod tests {
             minimal: json!({"metadata": {"name": "c"}, "spec": {"cidrs": ["10.0.0.0/16"]}}),
             default: |_| {},
         };
-        kind.creates(&[
+        kind.assert_create_cases(&[
             ("/spec/cidrs", json!([]), &["spec.cidrs: Required: at least one CIDR required"]),
             ("/spec/cidrs/0", json!("x"), &["spec.cidrs[0]: Invalid"]),
             ("/spec/cidrs/-", json!("fd00::/108"), &[]),
@@ -132,7 +133,7 @@ mod tests {
                 &["spec.cidrs: Invalid: may specify no more than one"],
             ),
         ]);
-        kind.updates(
+        kind.assert_update_cases(
             Part::Main,
             &[
                 ("/spec/cidrs/-", json!("fd00::/108"), &[]),

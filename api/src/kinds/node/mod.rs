@@ -6,7 +6,7 @@ use crate::catalogue::{Part, Resource, Typed, Validate};
 use crate::field::{Errors, Path, list};
 use crate::kinds::core::pod::{resources, scheduling};
 use crate::table::{self, AGE, Column, NAME, Printer};
-use crate::validation::lists::distinct;
+use crate::validation::lists::reject_duplicate_keys;
 use crate::validation::meta::labels;
 use crate::validation::{MetaRules, names};
 use crate::warnings;
@@ -33,16 +33,18 @@ impl Validate for RuntimeClass {
         if let Some(overhead) =
             class.overhead.as_ref().and_then(|overhead| overhead.pod_fixed.as_ref())
         {
-            resources::overhead(errors, overhead, &Path::root("overhead"));
+            resources::validate_pod_overhead(errors, overhead, &Path::root("overhead"));
         }
         if let Some(rules) = &class.scheduling {
             let path = Path::root("scheduling");
             labels(errors, rules.node_selector.as_ref(), &path.child("nodeSelector"));
             let tolerations = list(&rules.tolerations);
             let path = path.child("tolerations");
-            scheduling::tolerations(errors, tolerations, &path);
-            let keys = tolerations.iter().map(|it| [&it.key, &it.operator, &it.value, &it.effect]);
-            distinct(errors, keys, &path, None);
+            scheduling::validate_tolerations(errors, tolerations, &path);
+            let keys = tolerations.iter().map(|toleration| {
+                [&toleration.key, &toleration.operator, &toleration.value, &toleration.effect]
+            });
+            reject_duplicate_keys(errors, keys, &path, None);
         }
     }
 
@@ -73,11 +75,11 @@ mod tests {
             minimal: json!({"metadata": {"name": "runc"}, "handler": "runc"}),
             default: |_| {},
         };
-        kind.creates(&[
+        kind.assert_create_cases(&[
             ("/handler", json!("A"), &["handler: Invalid"]),
             ("/overhead", json!({"podFixed": {"cpu": "-1"}}), &["overhead.limits[cpu]: Invalid"]),
         ]);
-        kind.updates(
+        kind.assert_update_cases(
             Part::Main,
             &[("/handler", json!("kata"), &["handler: Invalid: field is immutable"])],
         );

@@ -7,7 +7,7 @@ use crate::catalogue::subresources::status;
 use crate::catalogue::{Part, Resource, Rules, Typed, Validate};
 use crate::field::{Errors, Path, SPEC, STATUS, json, list, or_default};
 use crate::table::{self, AGE, Column, NAME, Printer};
-use crate::validation::count::{at_most_100_percent, count_or_percent};
+use crate::validation::count::{reject_above_100_percent, validate_count_or_percent};
 use crate::validation::meta::label_selector;
 use crate::validation::{MetaRules, condition, names};
 
@@ -30,13 +30,17 @@ impl Validate for PodDisruptionBudget {
     const META: MetaRules = MetaRules::namespaced(names::path_segment_name);
 
     fn validate(errors: &mut Errors, budget: &Self) {
-        disruption_budget(errors, &or_default(&budget.spec));
+        validate_spec(errors, &or_default(&budget.spec));
     }
 
     fn validate_update(errors: &mut Errors, new: &Self, _: &Self, part: Part) {
         if part == Part::Status {
             let status = or_default(&new.status);
-            condition::conditions(errors, list(&status.conditions), &STATUS.child("conditions"));
+            condition::validate_standard_conditions(
+                errors,
+                list(&status.conditions),
+                &STATUS.child("conditions"),
+            );
             errors.counts(
                 &Path::root("status"),
                 &[
@@ -47,12 +51,12 @@ impl Validate for PodDisruptionBudget {
                 ],
             );
         } else {
-            disruption_budget(errors, &or_default(&new.spec));
+            validate_spec(errors, &or_default(&new.spec));
         }
     }
 }
 
-fn disruption_budget(errors: &mut Errors, spec: &PodDisruptionBudgetSpec) {
+fn validate_spec(errors: &mut Errors, spec: &PodDisruptionBudgetSpec) {
     if spec.min_available.is_some() && spec.max_unavailable.is_some() {
         let detail = "minAvailable and maxUnavailable cannot be both set";
         errors.invalid(&SPEC, json(spec), detail);
@@ -61,8 +65,8 @@ fn disruption_budget(errors: &mut Errors, spec: &PodDisruptionBudgetSpec) {
         [("minAvailable", &spec.min_available), ("maxUnavailable", &spec.max_unavailable)]
     {
         if let Some(bound) = bound {
-            count_or_percent(errors, bound, &SPEC.child(field));
-            at_most_100_percent(errors, bound, &SPEC.child(field));
+            validate_count_or_percent(errors, bound, &SPEC.child(field));
+            reject_above_100_percent(errors, bound, &SPEC.child(field));
         }
     }
     label_selector(errors, spec.selector.as_ref(), &SPEC.child("selector"));
@@ -82,16 +86,16 @@ static PRINTER: Printer = Printer {
         AGE,
     ],
     row: |object, now| {
-        let or_not = |value: &Value| match value {
+        let format_bound = |value: &Value| match value {
             Value::Null => "N/A".to_owned(),
             Value::String(percent) => percent.clone(),
             number => number.to_string(),
         };
         vec![
             table::name(object),
-            or_not(&object["spec"]["minAvailable"]).into(),
-            or_not(&object["spec"]["maxUnavailable"]).into(),
-            table::number(&object["status"]["disruptionsAllowed"]).into(),
+            format_bound(&object["spec"]["minAvailable"]).into(),
+            format_bound(&object["spec"]["maxUnavailable"]).into(),
+            table::integer_or_zero(&object["status"]["disruptionsAllowed"]).into(),
             table::age(object, now),
         ]
     },
@@ -110,7 +114,7 @@ mod tests {
             minimal: json!({"metadata": {"name": "b", "namespace": "dev"}, "spec": {"minAvailable": 1, "selector": {}}}),
             default: |_| {},
         };
-        kind.creates(&[
+        kind.assert_create_cases(&[
             (
                 "/spec/maxUnavailable",
                 json!(1),
@@ -123,7 +127,7 @@ mod tests {
             ),
             ("/spec/minAvailable", json!(-1), &["spec.minAvailable: Invalid"]),
         ]);
-        kind.updates(Part::Main, &[("/spec/minAvailable", json!(2), &[])]);
+        kind.assert_update_cases(Part::Main, &[("/spec/minAvailable", json!(2), &[])]);
     }
 
     #[test]

@@ -4,7 +4,7 @@
 use k8s_openapi::api::rbac::v1::ClusterRole;
 
 use super::RBAC;
-use super::role::rules;
+use super::role::validate_policy_rules;
 use crate::catalogue::{Resource, Typed, Validate};
 use crate::field::{Errors, Path, json, list};
 use crate::table;
@@ -25,7 +25,7 @@ impl Validate for ClusterRole {
     const META: MetaRules = super::CLUSTER_META;
 
     fn validate(errors: &mut Errors, role: &Self) {
-        rules(errors, list(&role.rules), false);
+        validate_policy_rules(errors, list(&role.rules), false);
         if let Some(aggregation) = &role.aggregation_rule {
             let path = Path::root("aggregationRule.clusterRoleSelectors");
             let selectors = list(&aggregation.cluster_role_selectors);
@@ -36,9 +36,9 @@ impl Validate for ClusterRole {
                 );
             }
             for (index, selector) in selectors.iter().enumerate() {
-                let before = errors.len();
+                let error_count_before = errors.len();
                 label_selector(errors, Some(selector), &path.index(index));
-                if errors.len() > before {
+                if errors.len() > error_count_before {
                     errors.invalid(&path.index(index), json(selector), "invalid label selector.");
                 }
             }
@@ -59,7 +59,7 @@ mod tests {
             minimal: json!({"metadata": {"name": "admin"}, "rules": [{"verbs": ["get"], "nonResourceURLs": ["/x"]}]}),
             default: |_| {},
         };
-        kind.creates(&[(
+        kind.assert_create_cases(&[(
             "/aggregationRule",
             json!({}),
             &["aggregationRule.clusterRoleSelectors: Required"],

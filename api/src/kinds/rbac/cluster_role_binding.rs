@@ -3,7 +3,10 @@
 use k8s_openapi::api::rbac::v1::ClusterRoleBinding;
 
 use super::RBAC;
-use super::role_binding::{PRINTER, binding_parts, role_ref, same_role, subjects};
+use super::role_binding::{
+    PRINTER, set_default_api_groups, validate_role_ref, validate_role_ref_unchanged,
+    validate_subjects,
+};
 use crate::catalogue::{Part, Resource, Typed, Validate};
 use crate::field::{Errors, list};
 use crate::validation::MetaRules;
@@ -15,28 +18,28 @@ pub(crate) const ENTRY: Resource = Resource {
     created_by_update: true,
     namespaced: false,
     behaviour: &Typed::<ClusterRoleBinding> {
-        default: Some(default),
+        default: Some(set_defaults),
         printer: &PRINTER,
         ..Typed::validated()
     },
     ..RBAC
 };
 
-fn default(binding: &mut ClusterRoleBinding) {
-    binding_parts(&mut binding.role_ref, &mut binding.subjects);
+fn set_defaults(binding: &mut ClusterRoleBinding) {
+    set_default_api_groups(&mut binding.role_ref, &mut binding.subjects);
 }
 
 impl Validate for ClusterRoleBinding {
     const META: MetaRules = super::CLUSTER_META;
 
     fn validate(errors: &mut Errors, binding: &Self) {
-        role_ref(errors, &binding.role_ref, &["ClusterRole"]);
-        subjects(errors, list(&binding.subjects), false);
+        validate_role_ref(errors, &binding.role_ref, &["ClusterRole"]);
+        validate_subjects(errors, list(&binding.subjects), false);
     }
 
     fn validate_update(errors: &mut Errors, new: &Self, old: &Self, _: Part) {
         Self::validate(errors, new);
-        same_role(errors, &new.role_ref, &old.role_ref);
+        validate_role_ref_unchanged(errors, &new.role_ref, &old.role_ref);
     }
 }
 
@@ -51,9 +54,9 @@ mod tests {
     fn validation() {
         let kind = Kind::<ClusterRoleBinding> {
             minimal: json!({"metadata": {"name": "b"}, "roleRef": {"kind": "ClusterRole", "name": "r"}}),
-            default,
+            default: set_defaults,
         };
-        kind.creates(&[
+        kind.assert_create_cases(&[
             ("/roleRef/kind", json!("Role"), &["roleRef.kind: NotSupported"]),
             (
                 "/subjects",

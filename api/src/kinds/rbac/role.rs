@@ -21,11 +21,11 @@ impl Validate for Role {
     const META: MetaRules = super::META;
 
     fn validate(errors: &mut Errors, role: &Self) {
-        rules(errors, list(&role.rules), true);
+        validate_policy_rules(errors, list(&role.rules), true);
     }
 }
 
-pub(super) fn rules(errors: &mut Errors, rules: &[PolicyRule], namespaced: bool) {
+pub(super) fn validate_policy_rules(errors: &mut Errors, rules: &[PolicyRule], namespaced: bool) {
     let path = Path::root("rules");
     for (index, rule) in rules.iter().enumerate() {
         let path = path.index(index);
@@ -39,10 +39,8 @@ pub(super) fn rules(errors: &mut Errors, rules: &[PolicyRule], namespaced: bool)
                 let detail = "namespaced rules cannot apply to non-resource URLs";
                 errors.invalid(&path, json(urls), detail);
             }
-            if [&rule.api_groups, &rule.resources, &rule.resource_names]
-                .iter()
-                .any(|field| !list(field).is_empty())
-            {
+            let resource_fields = [&rule.api_groups, &rule.resources, &rule.resource_names];
+            if resource_fields.iter().any(|field| !list(field).is_empty()) {
                 let detail = "rules cannot apply to both regular resources and non-resource URLs";
                 errors.invalid(&path, json(urls), detail);
             }
@@ -75,7 +73,7 @@ mod tests {
             }),
             default: |_| {},
         };
-        kind.creates(&[
+        kind.assert_create_cases(&[
             ("/metadata/name", json!("a/b"), &["metadata.name: Invalid: may not contain '/'"]),
             (
                 "/rules",

@@ -15,20 +15,20 @@ pub(crate) const ENTRY: Resource = Resource {
     singular: "rolebinding",
     created_by_update: true,
     behaviour: &Typed::<RoleBinding> {
-        default: Some(default),
+        default: Some(set_defaults),
         printer: &PRINTER,
         ..Typed::validated()
     },
     ..RBAC
 };
 
-fn default(binding: &mut RoleBinding) {
-    binding_parts(&mut binding.role_ref, &mut binding.subjects);
+fn set_defaults(binding: &mut RoleBinding) {
+    set_default_api_groups(&mut binding.role_ref, &mut binding.subjects);
 }
 
 /// Fills in API groups: RBAC's for roles, users and groups. ServiceAccounts belong
 /// to the core group, whose name is empty.
-pub(super) fn binding_parts(role: &mut RoleRef, subjects: &mut Option<Vec<Subject>>) {
+pub(super) fn set_default_api_groups(role: &mut RoleRef, subjects: &mut Option<Vec<Subject>>) {
     if role.api_group.is_empty() {
         role.api_group = GROUP.to_owned();
     }
@@ -43,25 +43,25 @@ impl Validate for RoleBinding {
     const META: MetaRules = super::META;
 
     fn validate(errors: &mut Errors, binding: &Self) {
-        role_ref(errors, &binding.role_ref, &["ClusterRole", "Role"]);
-        subjects(errors, list(&binding.subjects), true);
+        validate_role_ref(errors, &binding.role_ref, &["ClusterRole", "Role"]);
+        validate_subjects(errors, list(&binding.subjects), true);
     }
 
     /// Checks an update of a RoleBinding: the role is immutable, subjects may change.
     fn validate_update(errors: &mut Errors, new: &Self, old: &Self, _: Part) {
         Self::validate(errors, new);
-        same_role(errors, &new.role_ref, &old.role_ref);
+        validate_role_ref_unchanged(errors, &new.role_ref, &old.role_ref);
     }
 }
 
-pub(super) fn role_ref(errors: &mut Errors, role: &RoleRef, kinds: &[&str]) {
+pub(super) fn validate_role_ref(errors: &mut Errors, role: &RoleRef, kinds: &[&str]) {
     let path = Path::root("roleRef");
     errors.one_of(&path.child("apiGroup"), Some(&role.api_group), &[GROUP]);
     errors.one_of(&path.child("kind"), Some(&role.kind), kinds);
     errors.required_format(&path.child("name"), &role.name, names::path_segment);
 }
 
-pub(super) fn same_role(errors: &mut Errors, new: &RoleRef, old: &RoleRef) {
+pub(super) fn validate_role_ref_unchanged(errors: &mut Errors, new: &RoleRef, old: &RoleRef) {
     if new != old {
         errors.invalid(&Path::root("roleRef"), json(new), "cannot change roleRef");
     }
@@ -69,7 +69,7 @@ pub(super) fn same_role(errors: &mut Errors, new: &RoleRef, old: &RoleRef) {
 
 /// Checks the subjects of a binding. As upstream, the namespace of a ServiceAccount
 /// is required only in a ClusterRoleBinding.
-pub(super) fn subjects(errors: &mut Errors, subjects: &[Subject], namespaced: bool) {
+pub(super) fn validate_subjects(errors: &mut Errors, subjects: &[Subject], namespaced: bool) {
     let path = Path::root("subjects");
     for (index, subject) in subjects.iter().enumerate() {
         let path = path.index(index);
@@ -106,22 +106,22 @@ pub(super) static PRINTER: Printer = Printer {
     ],
     row: |object, now| {
         let role = &object["roleRef"];
-        let subjects = |kind: &str| {
+        let subjects_of_kind = |kind: &str| {
             let subjects =
                 items(&object["subjects"]).iter().filter(|subject| subject["kind"] == kind);
             let names = subjects.map(|subject| match table::text_or(&subject["namespace"], "") {
                 "" => table::text_or(&subject["name"], "").to_owned(),
-                _ => table::pair(subject, "namespace", "name"),
+                _ => table::join_fields_with_slash(subject, "namespace", "name"),
             });
             names.collect::<Vec<_>>().join(", ")
         };
         vec![
             table::name(object),
-            table::pair(role, "kind", "name").into(),
+            table::join_fields_with_slash(role, "kind", "name").into(),
             table::age(object, now),
-            subjects("User").into(),
-            subjects("Group").into(),
-            subjects("ServiceAccount").into(),
+            subjects_of_kind("User").into(),
+            subjects_of_kind("Group").into(),
+            subjects_of_kind("ServiceAccount").into(),
         ]
     },
 };
@@ -140,7 +140,7 @@ mod tests {
             "subjects": [{"kind": "User", "name": "u"}, {"kind": "ServiceAccount", "name": "s"}],
         }))
         .unwrap();
-        default(&mut binding);
+        set_defaults(&mut binding);
         assert_eq!(binding.role_ref.api_group, GROUP);
         let groups: Vec<_> =
             binding.subjects.unwrap().into_iter().map(|subject| subject.api_group).collect();
@@ -155,9 +155,9 @@ mod tests {
                 "roleRef": {"kind": "Role", "name": "r"},
                 "subjects": [{"kind": "User", "name": "u"}],
             }),
-            default,
+            default: set_defaults,
         };
-        kind.creates(&[
+        kind.assert_create_cases(&[
             ("/roleRef/name", json!(""), &["roleRef.name: Required"]),
             ("/roleRef/kind", json!("x"), &["roleRef.kind: NotSupported"]),
             ("/roleRef/apiGroup", json!("x"), &["roleRef.apiGroup: NotSupported"]),
@@ -168,7 +168,7 @@ mod tests {
                 &["subjects[0].name: Required", "subjects[0].apiGroup: NotSupported"],
             ),
         ]);
-        kind.updates(
+        kind.assert_update_cases(
             Part::Main,
             &[
                 ("/subjects", json!([]), &[]),

@@ -2,11 +2,11 @@
 
 use k8s_openapi::api::resource::v1::DeviceClass;
 
-use super::{MAX_ITEMS, RESOURCE, opaque, selectors};
+use super::{MAX_ITEMS, RESOURCE, validate_device_selectors, validate_opaque_config};
 use crate::catalogue::{Resource, Rules, Typed, Validate};
 use crate::field::{Errors, SPEC, list};
 use crate::validation::MetaRules;
-use crate::validation::lists::at_most;
+use crate::validation::lists::validate_bounded_list;
 
 pub(crate) const ENTRY: Resource = Resource {
     kind: "DeviceClass",
@@ -22,11 +22,11 @@ impl Validate for DeviceClass {
     const META: MetaRules = super::CLUSTER_META;
 
     fn validate(errors: &mut Errors, class: &Self) {
-        selectors(errors, list(&class.spec.selectors), &SPEC);
+        validate_device_selectors(errors, list(&class.spec.selectors), &SPEC);
         let config = list(&class.spec.config);
         let path = SPEC.child("config");
-        at_most(errors, MAX_ITEMS, config, &path, |errors, config, path| {
-            opaque(errors, config.opaque.as_ref(), path);
+        validate_bounded_list(errors, MAX_ITEMS, config, &path, |errors, config, path| {
+            validate_opaque_config(errors, config.opaque.as_ref(), path);
         });
     }
 }
@@ -44,7 +44,7 @@ mod tests {
             minimal: json!({"metadata": {"name": "c"}, "spec": {"selectors": [{"cel": {"expression": "true"}}]}}),
             default: |_| {},
         };
-        kind.creates(&[
+        kind.assert_create_cases(&[
             ("/spec/selectors/0", json!({}), &["spec.selectors[0].cel: Required"]),
             (
                 "/spec/selectors/0/cel/expression",

@@ -13,8 +13,8 @@ use skiff_cel::Type;
 use crate::catalogue::Resource;
 use crate::expressions;
 use crate::field::{Errors, Path};
-use crate::kinds::core::pod::volume::csi_driver;
-use crate::validation::lists::at_most;
+use crate::kinds::core::pod::volume::validate_csi_driver_name;
+use crate::validation::lists::validate_bounded_list;
 use crate::validation::{MetaRules, names};
 
 /// Limit of most lists in this group.
@@ -37,11 +37,11 @@ pub(crate) const ENTRIES: &[Resource] = &[
 ];
 
 /// Checks the name of a device or a request.
-fn label(errors: &mut Errors, name: &str, path: &Path<'_>) {
+fn validate_dns_label(errors: &mut Errors, name: &str, path: &Path<'_>) {
     errors.format(path, name, names::dns1123_label);
 }
 
-fn pool_name(errors: &mut Errors, name: &str, path: &Path<'_>) {
+fn validate_pool_name(errors: &mut Errors, name: &str, path: &Path<'_>) {
     if name.len() > 253 {
         return errors.too_long(path, 253);
     }
@@ -51,13 +51,13 @@ fn pool_name(errors: &mut Errors, name: &str, path: &Path<'_>) {
 }
 
 /// Checks the name of an attribute or a capacity: `[DRIVER/]IDENTIFIER`.
-fn attribute_name(errors: &mut Errors, name: &str, path: &Path<'_>) {
+fn validate_attribute_name(errors: &mut Errors, name: &str, path: &Path<'_>) {
     let id = match name.split_once('/') {
         None => name,
         // Upstream has no rule for more slashes.
         Some((_, id)) if id.contains('/') => return,
         Some((driver, id)) => {
-            csi_driver(errors, driver, path);
+            validate_csi_driver_name(errors, driver, path);
             id
         }
     };
@@ -72,14 +72,18 @@ fn attribute_name(errors: &mut Errors, name: &str, path: &Path<'_>) {
 }
 
 /// Checks the configuration for a driver in the field `opaque` of `path`.
-fn opaque(errors: &mut Errors, config: Option<&OpaqueDeviceConfiguration>, path: &Path<'_>) {
+fn validate_opaque_config(
+    errors: &mut Errors,
+    config: Option<&OpaqueDeviceConfiguration>,
+    path: &Path<'_>,
+) {
     let path = path.child("opaque");
     let Some(config) = config else { return errors.required(&path, "") };
-    csi_driver(errors, &config.driver, &path.child("driver"));
-    driver_data(errors, &config.parameters.0, &path.child("parameters"));
+    validate_csi_driver_name(errors, &config.driver, &path.child("driver"));
+    validate_driver_data(errors, &config.parameters.0, &path.child("parameters"));
 }
 
-fn driver_data(errors: &mut Errors, data: &Value, path: &Path<'_>) {
+fn validate_driver_data(errors: &mut Errors, data: &Value, path: &Path<'_>) {
     match data {
         Value::Null => errors.required(path, ""),
         _ if data.to_string().len() > MAX_BYTES => errors.too_long(path, MAX_BYTES),
@@ -88,17 +92,23 @@ fn driver_data(errors: &mut Errors, data: &Value, path: &Path<'_>) {
     }
 }
 
-fn selectors(errors: &mut Errors, selectors: &[DeviceSelector], path: &Path<'_>) {
-    at_most(errors, MAX_ITEMS, selectors, &path.child("selectors"), |errors, selector, path| {
-        let Some(cel) = &selector.cel else { return errors.required(&path.child("cel"), "") };
-        let source = cel.expression.as_str();
-        let path = path.child("cel.expression");
-        if source.len() > MAX_BYTES {
-            errors.too_long(&path, MAX_BYTES);
-        } else if let Err(err) =
-            expressions::compile(&expressions::device_env(), source, &[Type::Bool])
-        {
-            errors.invalid(&path, source, err);
-        }
-    });
+fn validate_device_selectors(errors: &mut Errors, selectors: &[DeviceSelector], path: &Path<'_>) {
+    validate_bounded_list(
+        errors,
+        MAX_ITEMS,
+        selectors,
+        &path.child("selectors"),
+        |errors, selector, path| {
+            let Some(cel) = &selector.cel else { return errors.required(&path.child("cel"), "") };
+            let source = cel.expression.as_str();
+            let path = path.child("cel.expression");
+            if source.len() > MAX_BYTES {
+                errors.too_long(&path, MAX_BYTES);
+            } else if let Err(err) =
+                expressions::compile(&expressions::device_env(), source, &[Type::Bool])
+            {
+                errors.invalid(&path, source, err);
+            }
+        },
+    );
 }

@@ -2,13 +2,16 @@
 
 use k8s_openapi::api::resource::v1::{DeviceClaim, DeviceRequest, ResourceClaim};
 
-use super::{MAX_ITEMS, RESOURCE, attribute_name, claim_status, label, opaque, selectors};
+use super::{
+    MAX_ITEMS, RESOURCE, claim_status, validate_attribute_name, validate_device_selectors,
+    validate_dns_label, validate_opaque_config,
+};
 use crate::catalogue::subresources::status;
 use crate::catalogue::{Part, Resource, Rules, Typed, Validate};
 use crate::field::{Errors, Path, SPEC, fill_text, json, list, or_default};
 use crate::table::{self, AGE, Column, NAME, Printer};
 use crate::untyped::items;
-use crate::validation::lists::{at_most, distinct};
+use crate::validation::lists::{reject_duplicate_keys, validate_bounded_list};
 use crate::validation::names;
 
 /// Maximum number of alternatives in a request.
@@ -21,7 +24,7 @@ pub(crate) const ENTRY: Resource = Resource {
     inert: true,
     subresources: &[status("ResourceClaim", "resource.k8s.io", "v1")],
     behaviour: &Typed::<ResourceClaim> {
-        default: Some(default),
+        default: Some(set_defaults),
         rules: Rules::STATUS,
         printer: &PRINTER,
         ..Typed::validated()
@@ -29,25 +32,25 @@ pub(crate) const ENTRY: Resource = Resource {
     ..RESOURCE
 };
 
-fn default(claim: &mut ResourceClaim) {
+fn set_defaults(claim: &mut ResourceClaim) {
     if let Some(devices) = &mut claim.spec.devices {
-        default_devices(devices);
+        set_device_request_defaults(devices);
     }
 }
 
 /// Fills in the requests of a claim: one device each.
-pub(super) fn default_devices(claim: &mut DeviceClaim) {
+pub(super) fn set_device_request_defaults(claim: &mut DeviceClaim) {
     for request in claim.requests.iter_mut().flatten() {
         if let Some(exactly) = &mut request.exactly {
-            one(&mut exactly.allocation_mode, &mut exactly.count);
+            default_to_one_device(&mut exactly.allocation_mode, &mut exactly.count);
         }
         for request in request.first_available.iter_mut().flatten() {
-            one(&mut request.allocation_mode, &mut request.count);
+            default_to_one_device(&mut request.allocation_mode, &mut request.count);
         }
     }
 }
 
-fn one(mode: &mut Option<String>, count: &mut Option<i64>) {
+fn default_to_one_device(mode: &mut Option<String>, count: &mut Option<i64>) {
     fill_text(mode, "ExactCount");
     if mode.as_deref() == Some("ExactCount") && count.is_none_or(|count| count == 0) {
         *count = Some(1);
@@ -56,90 +59,136 @@ fn one(mode: &mut Option<String>, count: &mut Option<i64>) {
 
 impl Validate for ResourceClaim {
     fn validate(errors: &mut Errors, claim: &Self) {
-        device_claim(errors, &or_default(&claim.spec.devices), &SPEC.child("devices"));
+        validate_device_claim(errors, &or_default(&claim.spec.devices), &SPEC.child("devices"));
     }
 
     /// Checks an update of a ResourceClaim: the spec is immutable.
     fn validate_update(errors: &mut Errors, new: &Self, old: &Self, part: Part) {
         match part {
             Part::Main => errors.immutable(&SPEC, &new.spec, &old.spec),
-            _ => claim_status::validate_update(errors, new, old),
+            _ => claim_status::validate_status_update(errors, new, old),
         }
     }
 }
 
-pub(super) fn device_claim(errors: &mut Errors, claim: &DeviceClaim, path: &Path<'_>) {
+pub(super) fn validate_device_claim(errors: &mut Errors, claim: &DeviceClaim, path: &Path<'_>) {
     let requests = list(&claim.requests);
-    let at = path.child("requests");
-    at_most(errors, MAX_ITEMS, requests, &at, request);
-    distinct(errors, requests.iter().map(|request| &request.name), &at, None);
+    let requests_path = path.child("requests");
+    validate_bounded_list(errors, MAX_ITEMS, requests, &requests_path, validate_device_request);
+    reject_duplicate_keys(
+        errors,
+        requests.iter().map(|request| &request.name),
+        &requests_path,
+        None,
+    );
     let constraints = list(&claim.constraints);
-    let at = path.child("constraints");
-    at_most(errors, MAX_ITEMS, constraints, &at, |errors, constraint, path| {
-        request_names(errors, list(&constraint.requests), claim, path);
-        let path = path.child("matchAttribute");
-        let Some(name) = &constraint.match_attribute else { return errors.required(&path, "") };
-        attribute_name(errors, name, &path);
-        if !name.contains('/') {
-            let detail = "a fully qualified name must be a domain and a name separated by a slash";
-            errors.invalid(&path, name.as_str(), detail);
-        }
-    });
-    at_most(errors, MAX_ITEMS, list(&claim.config), &path.child("config"), |errors, it, path| {
-        request_names(errors, list(&it.requests), claim, path);
-        opaque(errors, it.opaque.as_ref(), path);
-    });
+    let constraints_path = path.child("constraints");
+    validate_bounded_list(
+        errors,
+        MAX_ITEMS,
+        constraints,
+        &constraints_path,
+        |errors, constraint, path| {
+            validate_request_references(errors, list(&constraint.requests), claim, path);
+            let path = path.child("matchAttribute");
+            let Some(name) = &constraint.match_attribute else { return errors.required(&path, "") };
+            validate_attribute_name(errors, name, &path);
+            if !name.contains('/') {
+                let detail =
+                    "a fully qualified name must be a domain and a name separated by a slash";
+                errors.invalid(&path, name.as_str(), detail);
+            }
+        },
+    );
+    validate_bounded_list(
+        errors,
+        MAX_ITEMS,
+        list(&claim.config),
+        &path.child("config"),
+        |errors, config, path| {
+            validate_request_references(errors, list(&config.requests), claim, path);
+            validate_opaque_config(errors, config.opaque.as_ref(), path);
+        },
+    );
 }
 
 /// Checks the references to requests in the field `requests` of `path`.
-pub(super) fn request_names(
+pub(super) fn validate_request_references(
     errors: &mut Errors,
-    given: &[String],
+    references: &[String],
     claim: &DeviceClaim,
     path: &Path<'_>,
 ) {
     let path = path.child("requests");
-    at_most(errors, MAX_ITEMS, given, &path, |errors, name, path| {
-        request_name(errors, name, claim, path);
+    validate_bounded_list(errors, MAX_ITEMS, references, &path, |errors, name, path| {
+        validate_request_reference(errors, name, claim, path);
     });
-    distinct(errors, given, &path, None);
+    reject_duplicate_keys(errors, references, &path, None);
 }
 
 /// Checks a reference to a request of the claim: `REQUEST[/ALTERNATIVE]`.
-pub(super) fn request_name(errors: &mut Errors, name: &str, claim: &DeviceClaim, path: &Path<'_>) {
+pub(super) fn validate_request_reference(
+    errors: &mut Errors,
+    name: &str,
+    claim: &DeviceClaim,
+    path: &Path<'_>,
+) {
     let parts = name.split_once('/');
-    let is_named = |request: &DeviceRequest| match parts {
+    let is_referenced = |request: &DeviceRequest| match parts {
         None => request.name == name,
-        Some((outer, inner)) => {
-            request.name == outer
-                && list(&request.first_available).iter().any(|it| it.name == inner)
+        Some((request_part, alternative_part)) => {
+            request.name == request_part
+                && list(&request.first_available)
+                    .iter()
+                    .any(|alternative| alternative.name == alternative_part)
         }
     };
-    if !list(&claim.requests).iter().take(MAX_ITEMS).any(is_named) {
+    if !list(&claim.requests).iter().take(MAX_ITEMS).any(is_referenced) {
         let detail = "must be the name of a request in the claim or the name of a request and a \
                       subrequest separated by '/'";
         errors.invalid(path, name, detail);
     }
 }
 
-fn request(errors: &mut Errors, request: &DeviceRequest, path: &Path<'_>) {
-    label(errors, &request.name, &path.child("name"));
+fn validate_device_request(errors: &mut Errors, request: &DeviceRequest, path: &Path<'_>) {
+    validate_dns_label(errors, &request.name, &path.child("name"));
     match (&request.exactly, list(&request.first_available)) {
         (Some(exactly), []) => {
             let path = path.child("exactly");
-            class(errors, &exactly.device_class_name, &path);
-            count(errors, exactly.allocation_mode.as_deref(), exactly.count, &path);
-            selectors(errors, list(&exactly.selectors), &path);
+            validate_device_class_name(errors, &exactly.device_class_name, &path);
+            validate_allocation_mode_and_count(
+                errors,
+                exactly.allocation_mode.as_deref(),
+                exactly.count,
+                &path,
+            );
+            validate_device_selectors(errors, list(&exactly.selectors), &path);
         }
         (None, alternatives @ [_, ..]) => {
             let path = path.child("firstAvailable");
-            at_most(errors, MAX_ALTERNATIVES, alternatives, &path, |errors, one, path| {
-                label(errors, &one.name, &path.child("name"));
-                class(errors, &one.device_class_name, path);
-                count(errors, one.allocation_mode.as_deref(), one.count, path);
-                selectors(errors, list(&one.selectors), path);
-            });
-            distinct(errors, alternatives.iter().map(|one| &one.name), &path, None);
+            validate_bounded_list(
+                errors,
+                MAX_ALTERNATIVES,
+                alternatives,
+                &path,
+                |errors, alternative, path| {
+                    validate_dns_label(errors, &alternative.name, &path.child("name"));
+                    validate_device_class_name(errors, &alternative.device_class_name, path);
+                    validate_allocation_mode_and_count(
+                        errors,
+                        alternative.allocation_mode.as_deref(),
+                        alternative.count,
+                        path,
+                    );
+                    validate_device_selectors(errors, list(&alternative.selectors), path);
+                },
+            );
+            reject_duplicate_keys(
+                errors,
+                alternatives.iter().map(|alternative| &alternative.name),
+                &path,
+                None,
+            );
         }
         (Some(_), _) => {
             let detail = "exactly one of `exactly` or `firstAvailable` is required, but multiple \
@@ -152,11 +201,16 @@ fn request(errors: &mut Errors, request: &DeviceRequest, path: &Path<'_>) {
     }
 }
 
-fn class(errors: &mut Errors, name: &str, path: &Path<'_>) {
+fn validate_device_class_name(errors: &mut Errors, name: &str, path: &Path<'_>) {
     errors.required_format(&path.child("deviceClassName"), name, names::dns1123_subdomain);
 }
 
-fn count(errors: &mut Errors, mode: Option<&str>, count: Option<i64>, path: &Path<'_>) {
+fn validate_allocation_mode_and_count(
+    errors: &mut Errors,
+    mode: Option<&str>,
+    count: Option<i64>,
+    path: &Path<'_>,
+) {
     let given = count.unwrap_or_default();
     match mode {
         Some("ExactCount") if given <= 0 => {
@@ -198,10 +252,10 @@ mod tests {
             minimal: json!({"metadata": {"name": "c", "namespace": "n"}, "spec": {"devices": {"requests": [
                 {"name": "one", "exactly": {"deviceClassName": "c"}},
             ]}}}),
-            default,
+            default: set_defaults,
         };
         let request = "spec.devices.requests[0]";
-        kind.creates(&[
+        kind.assert_create_cases(&[
             ("/spec/devices/requests/0/name", json!("A"), &[&format!("{request}.name: Invalid")]),
             (
                 "/spec/devices/requests/0/exactly",
@@ -220,12 +274,12 @@ mod tests {
             ),
             ("/spec/devices/requests", json!([]), &[]),
         ]);
-        kind.updates(
+        kind.assert_update_cases(
             Part::Main,
             &[("/spec/devices/requests", json!([]), &["spec: Invalid: field is immutable"])],
         );
         let reserved = json!([{"resource": "pods", "name": "p", "uid": "u"}]);
-        kind.updates(
+        kind.assert_update_cases(
             Part::Status,
             &[
                 (

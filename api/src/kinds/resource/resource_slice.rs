@@ -3,12 +3,12 @@
 use k8s_openapi::api::resource::v1::{Device, ResourceSlice, ResourceSliceSpec};
 use serde_json::Value;
 
-use super::{MAX_ITEMS, RESOURCE, attribute_name, label, pool_name};
+use super::{MAX_ITEMS, RESOURCE, validate_attribute_name, validate_dns_label, validate_pool_name};
 use crate::catalogue::{Part, Resource, Rules, Typed, Validate};
 use crate::field::{Errors, Path, SPEC, json, list, or_default, text};
 use crate::kinds::core::pod::{scheduling, volume};
 use crate::table::{self, AGE, Column, NAME, Printer, UNSET};
-use crate::validation::lists::{at_most, distinct};
+use crate::validation::lists::{reject_duplicate_keys, validate_bounded_list};
 use crate::validation::{MetaRules, names};
 
 /// Maximum number of devices in a slice.
@@ -34,20 +34,20 @@ impl Validate for ResourceSlice {
 
     fn validate(errors: &mut Errors, slice: &Self) {
         let spec = &slice.spec;
-        volume::csi_driver(errors, &spec.driver, &SPEC.child("driver"));
+        volume::validate_csi_driver_name(errors, &spec.driver, &SPEC.child("driver"));
         let pool = SPEC.child("pool");
-        pool_name(errors, &spec.pool.name, &pool.child("name"));
+        validate_pool_name(errors, &spec.pool.name, &pool.child("name"));
         if spec.pool.resource_slice_count <= 0 {
             let path = pool.child("resourceSliceCount");
-            let given = spec.pool.resource_slice_count;
-            errors.invalid(&path, given, "must be greater than zero");
+            let slice_count = spec.pool.resource_slice_count;
+            errors.invalid(&path, slice_count, "must be greater than zero");
         }
         errors.non_negative(&pool.child("generation"), spec.pool.generation);
-        nodes(errors, spec);
+        validate_node_selection(errors, spec);
         let devices = list(&spec.devices);
         let path = SPEC.child("devices");
-        at_most(errors, MAX_DEVICES, devices, &path, device);
-        distinct(errors, devices.iter().map(|device| &device.name), &path, None);
+        validate_bounded_list(errors, MAX_DEVICES, devices, &path, validate_device);
+        reject_duplicate_keys(errors, devices.iter().map(|device| &device.name), &path, None);
     }
 
     /// Checks an update of a ResourceSlice: driver, node and pool are immutable.
@@ -62,14 +62,14 @@ impl Validate for ResourceSlice {
 }
 
 /// Checks the choice of the nodes that reach the devices.
-fn nodes(errors: &mut Errors, spec: &ResourceSliceSpec) {
+fn validate_node_selection(errors: &mut Errors, spec: &ResourceSliceSpec) {
     if let Some(name) = &spec.node_name {
         errors.format(&SPEC.child("nodeName"), name, names::dns1123_subdomain);
     }
     if let Some(selector) = &spec.node_selector {
         let terms = &selector.node_selector_terms;
         let path = SPEC.child("nodeSelector");
-        scheduling::node_selector(errors, selector, &path);
+        scheduling::validate_node_selector(errors, selector, &path);
         if terms.len() != 1 {
             let detail = "must have exactly one node selector term";
             errors.invalid(&path.child("nodeSelectorTerms"), json(terms), detail);
@@ -93,8 +93,8 @@ fn nodes(errors: &mut Errors, spec: &ResourceSliceSpec) {
     }
 }
 
-fn device(errors: &mut Errors, device: &Device, path: &Path<'_>) {
-    label(errors, &device.name, &path.child("name"));
+fn validate_device(errors: &mut Errors, device: &Device, path: &Path<'_>) {
+    validate_dns_label(errors, &device.name, &path.child("name"));
     let attributes = or_default(&device.attributes);
     let capacity = or_default(&device.capacity);
     let total = attributes.len() + capacity.len();
@@ -104,12 +104,12 @@ fn device(errors: &mut Errors, device: &Device, path: &Path<'_>) {
         errors.invalid(path, total, detail);
     }
     for name in capacity.keys() {
-        attribute_name(errors, name, &path.child("capacity").key(name));
+        validate_attribute_name(errors, name, &path.child("capacity").key(name));
     }
     let path = path.child("attributes");
     for (name, value) in attributes.iter() {
         let path = path.key(name);
-        attribute_name(errors, name, &path);
+        validate_attribute_name(errors, name, &path);
         let types = [
             value.bool.is_some(),
             value.int.is_some(),
@@ -168,13 +168,13 @@ mod tests {
             }}),
             default: |_| {},
         };
-        kind.creates(&[
+        kind.assert_create_cases(&[
             ("/spec/driver", json!(""), &["spec.driver: Required"]),
             ("/spec/allNodes", json!(true), &["spec: Invalid: exactly one of `nodeName`"]),
             ("/spec/pool/resourceSliceCount", json!(0), &["spec.pool.resourceSliceCount: Invalid"]),
             ("/spec/devices/-", json!({"name": "d"}), &["spec.devices[1]: Duplicate"]),
         ]);
-        kind.updates(
+        kind.assert_update_cases(
             Part::Main,
             &[
                 ("/spec/pool/generation", json!(2), &[]),

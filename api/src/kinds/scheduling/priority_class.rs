@@ -15,7 +15,7 @@ pub(crate) const ENTRY: Resource = Resource {
     short_names: &["pc"],
     namespaced: false,
     behaviour: &Typed::<PriorityClass> {
-        default: Some(default),
+        default: Some(set_defaults),
         // As upstream, the generation stays 1.
         prepare: Some(|class| class.metadata.generation = Some(1)),
         printer: &PRINTER,
@@ -24,7 +24,7 @@ pub(crate) const ENTRY: Resource = Resource {
     ..Resource::BASE
 };
 
-fn default(class: &mut PriorityClass) {
+fn set_defaults(class: &mut PriorityClass) {
     fill(&mut class.preemption_policy, "PreemptLowerPriority".to_owned());
 }
 
@@ -36,14 +36,15 @@ impl Validate for PriorityClass {
 
     fn validate(errors: &mut Errors, class: &Self) {
         let name = class.metadata.name.as_deref().unwrap_or_default();
-        let system = match name {
+        let system_priority = match name {
             "system-cluster-critical" => Some(2_000_000_000),
             "system-node-critical" => Some(2_000_001_000),
             _ => None,
         };
         if name.starts_with("system-") {
-            let expected = system == Some(class.value) && class.global_default != Some(true);
-            if !expected {
+            let is_known_system_class =
+                system_priority == Some(class.value) && class.global_default != Some(true);
+            if !is_known_system_class {
                 let detail = "priority class names with 'system-' prefix are reserved for system use \
                               only. error: the name or value is not one of the known system classes";
                 errors.forbidden(&Path::root("metadata.name"), detail);
@@ -81,7 +82,7 @@ static PRINTER: Printer = Printer {
     row: |object, now| {
         vec![
             table::name(object),
-            table::number(&object["value"]).into(),
+            table::integer_or_zero(&object["value"]).into(),
             (object["globalDefault"] == true).into(),
             table::age(object, now),
             table::text_or(&object["preemptionPolicy"], "").into(),
@@ -100,9 +101,9 @@ mod tests {
     fn validation() {
         let kind = Kind::<PriorityClass> {
             minimal: json!({"metadata": {"name": "high"}, "value": 1000}),
-            default,
+            default: set_defaults,
         };
-        kind.creates(&[
+        kind.assert_create_cases(&[
             (
                 "/value",
                 json!(1_000_000_001),
@@ -115,11 +116,11 @@ mod tests {
             ),
             ("/preemptionPolicy", json!("x"), &["preemptionPolicy: NotSupported"]),
         ]);
-        kind.creates_with(
+        kind.assert_create_errors(
             &[("/metadata/name", json!("system-node-critical")), ("/value", json!(2_000_001_000))],
             &[],
         );
-        kind.updates(
+        kind.assert_update_cases(
             Part::Main,
             &[
                 ("/description", json!("x"), &[]),

@@ -6,11 +6,11 @@ use serde_json::Value;
 use super::STORAGE;
 use crate::catalogue::{Part, Resource, Rules, Typed, Validate};
 use crate::field::{Errors, SPEC, fill, list};
-use crate::kinds::core::pod::volume::token_expiration;
+use crate::kinds::core::pod::volume::validate_token_expiration;
 use crate::table::{self, AGE, Column, NAME, NONE, Printer, UNSET};
 use crate::untyped::items;
 use crate::validation::MetaRules;
-use crate::validation::lists::{distinct, each};
+use crate::validation::lists::{reject_duplicate_keys, validate_each};
 use crate::warnings;
 
 pub(crate) const ENTRY: Resource = Resource {
@@ -20,7 +20,7 @@ pub(crate) const ENTRY: Resource = Resource {
     warn: Some(warnings::csi_driver),
     namespaced: false,
     behaviour: &Typed::<CSIDriver> {
-        default: Some(default),
+        default: Some(set_defaults),
         // As upstream, the first change of the spec is generation 1.
         prepare: Some(|driver| driver.metadata.generation = None),
         rules: Rules::GENERATION,
@@ -30,7 +30,7 @@ pub(crate) const ENTRY: Resource = Resource {
     ..STORAGE
 };
 
-fn default(driver: &mut CSIDriver) {
+fn set_defaults(driver: &mut CSIDriver) {
     let spec = &mut driver.spec;
     fill(&mut spec.attach_required, true);
     fill(&mut spec.pod_info_on_mount, false);
@@ -52,7 +52,7 @@ impl Validate for CSIDriver {
             driver.spec.fs_group_policy.as_deref(),
             &["File", "None", "ReadWriteOnceWithFSType"],
         );
-        token_requests(errors, &driver.spec);
+        validate_token_requests(errors, &driver.spec);
         if let Some(seconds @ ..10) = driver.spec.node_allocatable_update_period_seconds {
             let path = SPEC.child("nodeAllocatableUpdatePeriodSeconds");
             errors.invalid(&path, seconds, "must be greater than or equal to 10 seconds");
@@ -74,12 +74,17 @@ impl Validate for CSIDriver {
     }
 }
 
-fn token_requests(errors: &mut Errors, spec: &CSIDriverSpec) {
+fn validate_token_requests(errors: &mut Errors, spec: &CSIDriverSpec) {
     let requests = list(&spec.token_requests);
     let path = SPEC.child("tokenRequests");
-    distinct(errors, requests.iter().map(|it| &it.audience), &path, Some("audience"));
-    each(errors, requests, &path, |errors, request, path| {
-        token_expiration(errors, request.expiration_seconds, path);
+    reject_duplicate_keys(
+        errors,
+        requests.iter().map(|request| &request.audience),
+        &path,
+        Some("audience"),
+    );
+    validate_each(errors, requests, &path, |errors, request, path| {
+        validate_token_expiration(errors, request.expiration_seconds, path);
     });
     if let (Some(value), []) = (spec.service_account_token_in_secrets, requests) {
         let detail = "serviceAccountTokenInSecrets is set but no tokenRequests are specified";
@@ -110,20 +115,22 @@ static PRINTER: Printer = Printer {
     ],
     row: |object, now| {
         let spec = &object["spec"];
-        let list = |all: Vec<&str>, empty: &str| {
-            if all.is_empty() { empty.to_owned() } else { all.join(",") }
+        let join_or = |values: Vec<&str>, placeholder: &str| {
+            if values.is_empty() { placeholder.to_owned() } else { values.join(",") }
         };
-        let audiences =
-            items(&spec["tokenRequests"]).iter().filter_map(|t| t["audience"].as_str()).collect();
+        let audiences = items(&spec["tokenRequests"])
+            .iter()
+            .filter_map(|request| request["audience"].as_str())
+            .collect();
         let modes = items(&spec["volumeLifecycleModes"]).iter().filter_map(Value::as_str).collect();
         vec![
             table::name(object),
             (spec["attachRequired"] != false).into(),
             (spec["podInfoOnMount"] == true).into(),
             (spec["storageCapacity"] == true).into(),
-            list(audiences, UNSET).into(),
+            join_or(audiences, UNSET).into(),
             (spec["requiresRepublish"] == true).into(),
-            list(modes, NONE).into(),
+            join_or(modes, NONE).into(),
             table::age(object, now),
         ]
     },

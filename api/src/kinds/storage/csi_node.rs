@@ -13,7 +13,7 @@ use crate::untyped::items;
 use crate::validation::{MetaRules, names};
 
 /// Maximum length of a driver's id for the node, in bytes.
-const MAX_NODE_ID: usize = 256;
+const MAX_NODE_ID_BYTES: usize = 256;
 
 pub(crate) const ENTRY: Resource = Resource {
     kind: "CSINode",
@@ -28,52 +28,52 @@ impl Validate for CSINode {
     const META: MetaRules = super::META;
 
     fn validate(errors: &mut Errors, node: &Self) {
-        node_drivers(errors, node);
+        validate_drivers(errors, node);
     }
 
     /// Checks an update of a CSINode: drivers may be added and removed, but node id
     /// and topology of a driver are immutable.
     fn validate_update(errors: &mut Errors, new: &Self, old: &Self, _: Part) {
         let path = SPEC.child("drivers");
-        let known: HashMap<&str, _> =
+        let old_drivers: HashMap<&str, _> =
             old.spec.drivers.iter().map(|driver| (driver.name.as_str(), driver)).collect();
         for (index, driver) in new.spec.drivers.iter().enumerate() {
             let path = path.index(index);
-            if let Some(before) = known.get(driver.name.as_str()) {
-                errors.immutable(&path.child("nodeID"), &driver.node_id, &before.node_id);
+            if let Some(old_driver) = old_drivers.get(driver.name.as_str()) {
+                errors.immutable(&path.child("nodeID"), &driver.node_id, &old_driver.node_id);
                 let new = &driver.topology_keys;
-                let old = &before.topology_keys;
+                let old = &old_driver.topology_keys;
                 errors.immutable(&path.child("topologyKeys"), new, old);
             }
         }
-        node_drivers(errors, new);
+        validate_drivers(errors, new);
     }
 }
 
-fn node_drivers(errors: &mut Errors, node: &CSINode) {
+fn validate_drivers(errors: &mut Errors, node: &CSINode) {
     let path = SPEC.child("drivers");
     let mut seen = HashSet::new();
     for (index, driver) in node.spec.drivers.iter().enumerate() {
         let path = path.index(index);
-        volume::csi_driver(errors, &driver.name, &path.child("name"));
+        volume::validate_csi_driver_name(errors, &driver.name, &path.child("name"));
         if !seen.insert(&driver.name) {
             errors.duplicate(&path.child("name"), driver.name.as_str());
         }
         let id = driver.node_id.as_str();
-        let at = path.child("nodeID");
+        let id_path = path.child("nodeID");
         if id.is_empty() {
-            errors.required(&at, "");
-        } else if id.len() > MAX_NODE_ID {
-            errors.invalid(&at, id, names::too_long(MAX_NODE_ID));
+            errors.required(&id_path, "");
+        } else if id.len() > MAX_NODE_ID_BYTES {
+            errors.invalid(&id_path, id, names::too_long(MAX_NODE_ID_BYTES));
         }
         let count = driver.allocatable.as_ref().and_then(|allocatable| allocatable.count);
         errors.counts(&path, &[("allocatable.count", count)]);
-        let keys = path.child("topologyKeys");
+        let keys_path = path.child("topologyKeys");
         let mut seen = HashSet::new();
         for (index, key) in list(&driver.topology_keys).iter().enumerate() {
-            errors.format(&keys.index(index), key, names::qualified_name);
+            errors.format(&keys_path.index(index), key, names::qualified_name);
             if !seen.insert(key) {
-                errors.duplicate(&keys.index(index), key.as_str());
+                errors.duplicate(&keys_path.index(index), key.as_str());
             }
         }
     }
@@ -103,7 +103,7 @@ mod tests {
             minimal: json!({"metadata": {"name": "n"}, "spec": {"drivers": [{"name": "d", "nodeID": "i"}]}}),
             default: |_| {},
         };
-        kind.creates(&[
+        kind.assert_create_cases(&[
             ("/spec/drivers/0/nodeID", json!(""), &["spec.drivers[0].nodeID: Required"]),
             (
                 "/spec/drivers/-",
@@ -116,7 +116,7 @@ mod tests {
                 &["spec.drivers[0].allocatable.count: Invalid"],
             ),
         ]);
-        kind.updates(
+        kind.assert_update_cases(
             Part::Main,
             &[
                 ("/spec/drivers", json!([]), &[]),

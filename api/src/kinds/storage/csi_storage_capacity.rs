@@ -29,7 +29,7 @@ impl Validate for CSIStorageCapacity {
         errors.format(&path, class, names::dns1123_subdomain);
         label_selector(errors, capacity.node_topology.as_ref(), &Path::root("nodeTopology"));
         if let Some(size) = &capacity.capacity {
-            resources::non_negative(errors, size, &Path::root("capacity"));
+            resources::validate_non_negative_quantity(errors, size, &Path::root("capacity"));
         }
     }
 
@@ -71,11 +71,11 @@ mod tests {
             minimal: json!({"metadata": {"name": "c", "namespace": "n"}, "storageClassName": "s", "capacity": "1Gi"}),
             default: |_| {},
         };
-        kind.creates(&[
+        kind.assert_create_cases(&[
             ("/storageClassName", json!(""), &["storageClassName: Invalid"]),
             ("/capacity", json!("-1"), &["capacity: Invalid"]),
         ]);
-        kind.updates(
+        kind.assert_update_cases(
             Part::Main,
             &[
                 ("/capacity", json!("2Gi"), &[]),

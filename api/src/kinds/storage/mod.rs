@@ -29,7 +29,7 @@ pub(crate) const ENTRIES: &[Resource] = &[
 ];
 
 /// Checks the name of a provisioner or driver in `field`, and the parameters for it.
-fn driver_and_parameters(
+fn validate_driver_and_parameters(
     errors: &mut Errors,
     field: &str,
     driver: &str,
@@ -44,16 +44,16 @@ fn driver_and_parameters(
     if parameters.contains_key("") {
         errors.invalid(&path, "", "field can not be empty.");
     }
-    map_size(errors, parameters, &path);
+    validate_map_size(errors, parameters, &path);
 }
 
-fn map_size(errors: &mut Errors, map: &BTreeMap<String, String>, path: &Path<'_>) {
+fn validate_map_size(errors: &mut Errors, map: &BTreeMap<String, String>, path: &Path<'_>) {
     const MAX_BYTES: usize = 256 << 10;
     errors.max_bytes(path, map.iter().map(|(key, value)| key.len() + value.len()).sum(), MAX_BYTES);
 }
 
 /// Refuses a change to a field of a class.
-fn unchanged<T: PartialEq>(errors: &mut Errors, field: &str, new: &T, old: &T) {
+fn forbid_field_change<T: PartialEq>(errors: &mut Errors, field: &str, new: &T, old: &T) {
     if new != old {
         errors.forbidden(&Path::root(field), format!("updates to {field} are forbidden."));
     }

@@ -5,12 +5,12 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 use k8s_openapi::api::core::v1::TopologySelectorTerm;
 use k8s_openapi::api::storage::v1::StorageClass;
 
-use super::{STORAGE, driver_and_parameters, unchanged};
+use super::{STORAGE, forbid_field_change, validate_driver_and_parameters};
 use crate::catalogue::{Part, Resource, Typed, Validate};
 use crate::field::{Errors, Path, fill, list, or_default};
 use crate::table::{self, AGE, Column, NAME, Printer};
 use crate::validation::MetaRules;
-use crate::validation::lists::{distinct, each};
+use crate::validation::lists::{reject_duplicate_keys, validate_each};
 use crate::validation::meta::label_key;
 use crate::warnings;
 
@@ -22,14 +22,14 @@ pub(crate) const ENTRY: Resource = Resource {
     short_names: &["sc"],
     namespaced: false,
     behaviour: &Typed::<StorageClass> {
-        default: Some(default),
+        default: Some(set_defaults),
         printer: &PRINTER,
         ..Typed::validated()
     },
     ..STORAGE
 };
 
-fn default(class: &mut StorageClass) {
+fn set_defaults(class: &mut StorageClass) {
     fill(&mut class.reclaim_policy, "Delete".to_owned());
     fill(&mut class.volume_binding_mode, "Immediate".to_owned());
 }
@@ -38,7 +38,7 @@ impl Validate for StorageClass {
     const META: MetaRules = super::META;
 
     fn validate(errors: &mut Errors, class: &Self) {
-        driver_and_parameters(
+        validate_driver_and_parameters(
             errors,
             "provisioner",
             &class.provisioner,
@@ -51,34 +51,34 @@ impl Validate for StorageClass {
             class.volume_binding_mode.as_deref(),
             &["Immediate", "WaitForFirstConsumer"],
         );
-        topologies(errors, list(&class.allowed_topologies));
+        validate_allowed_topologies(errors, list(&class.allowed_topologies));
     }
 
     /// Checks an update of a StorageClass: settings of existing volumes are immutable.
     fn validate_update(errors: &mut Errors, new: &Self, old: &Self, _: Part) {
         Self::validate(errors, new);
-        unchanged(errors, "parameters", &new.parameters, &old.parameters);
-        unchanged(errors, "provisioner", &new.provisioner, &old.provisioner);
-        unchanged(errors, "reclaimPolicy", &new.reclaim_policy, &old.reclaim_policy);
+        forbid_field_change(errors, "parameters", &new.parameters, &old.parameters);
+        forbid_field_change(errors, "provisioner", &new.provisioner, &old.provisioner);
+        forbid_field_change(errors, "reclaimPolicy", &new.reclaim_policy, &old.reclaim_policy);
         let new = &new.volume_binding_mode;
         let old = &old.volume_binding_mode;
         errors.immutable(&Path::root("volumeBindingMode"), new, old);
     }
 }
 
-fn topologies(errors: &mut Errors, terms: &[TopologySelectorTerm]) {
+fn validate_allowed_topologies(errors: &mut Errors, terms: &[TopologySelectorTerm]) {
     let mut seen = HashSet::new();
-    each(errors, terms, &Path::root("allowedTopologies"), |errors, term, path| {
+    validate_each(errors, terms, &Path::root("allowedTopologies"), |errors, term, path| {
         let labels = list(&term.match_label_expressions);
         let path = path.child("matchLabelExpressions");
-        each(errors, labels, &path, |errors, label, path| {
+        validate_each(errors, labels, &path, |errors, label, path| {
             if label.values.is_empty() {
                 errors.required(&path.child("values"), "");
             }
-            distinct(errors, &label.values, &path.child("values"), None);
+            reject_duplicate_keys(errors, &label.values, &path.child("values"), None);
             label_key(errors, &label.key, &path.child("key"));
         });
-        distinct(errors, labels.iter().map(|label| &label.key), &path, Some("key"));
+        reject_duplicate_keys(errors, labels.iter().map(|label| &label.key), &path, Some("key"));
         let unordered: BTreeMap<_, BTreeSet<_>> =
             labels.iter().map(|label| (&label.key, label.values.iter().collect())).collect();
         // As upstream, an empty term counts as a duplicate.
@@ -98,16 +98,19 @@ static PRINTER: Printer = Printer {
         AGE,
     ],
     row: |object, now| {
-        let mut shown = table::text_or(&object["metadata"]["name"], "").to_owned();
-        let marks = [
+        let mut name = table::text_or(&object["metadata"]["name"], "").to_owned();
+        let default_class_annotations = [
             "storageclass.kubernetes.io/is-default-class",
             "storageclass.beta.kubernetes.io/is-default-class",
         ];
-        if marks.iter().any(|mark| crate::meta::annotation(object, mark) == Some("true")) {
-            shown.push_str(" (default)");
+        if default_class_annotations
+            .iter()
+            .any(|key| crate::meta::annotation(object, key) == Some("true"))
+        {
+            name.push_str(" (default)");
         }
         vec![
-            shown.into(),
+            name.into(),
             object["provisioner"].clone(),
             table::text_or(&object["reclaimPolicy"], "Delete").into(),
             table::text_or(&object["volumeBindingMode"], "Immediate").into(),
@@ -128,14 +131,14 @@ mod tests {
     fn validation() {
         let kind = Kind::<StorageClass> {
             minimal: json!({"metadata": {"name": "fast"}, "provisioner": "skiff.dev/local"}),
-            default,
+            default: set_defaults,
         };
-        kind.creates(&[
+        kind.assert_create_cases(&[
             ("/provisioner", json!(""), &["provisioner: Required"]),
             ("/reclaimPolicy", json!("Recycle"), &["reclaimPolicy: NotSupported"]),
             ("/volumeBindingMode", json!("x"), &["volumeBindingMode: NotSupported"]),
         ]);
-        kind.updates(
+        kind.assert_update_cases(
             Part::Main,
             &[
                 ("/allowVolumeExpansion", json!(true), &[]),

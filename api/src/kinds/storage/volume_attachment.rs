@@ -2,7 +2,7 @@
 
 use k8s_openapi::api::storage::v1::VolumeAttachment;
 
-use super::{STORAGE, map_size};
+use super::{STORAGE, validate_map_size};
 use crate::catalogue::subresources::status;
 use crate::catalogue::{Part, Resource, Rules, Typed, Validate};
 use crate::field::{Errors, SPEC, STATUS, or_default, text};
@@ -18,8 +18,8 @@ pub(crate) const ENTRY: Resource = Resource {
     namespaced: false,
     subresources: &[status("VolumeAttachment", "storage.k8s.io", "v1")],
     behaviour: &Typed::<VolumeAttachment> {
-        default: Some(default),
-        prepare: Some(prepare),
+        default: Some(set_defaults),
+        prepare: Some(set_initial_status),
         rules: Rules { status_keeps_labels: true, ..Rules::STATUS },
         printer: &PRINTER,
         ..Typed::validated()
@@ -27,14 +27,14 @@ pub(crate) const ENTRY: Resource = Resource {
     ..STORAGE
 };
 
-fn default(attachment: &mut VolumeAttachment) {
+fn set_defaults(attachment: &mut VolumeAttachment) {
     if let Some(volume) = &mut attachment.spec.source.inline_volume_spec {
         persistent_volume::default_spec(volume);
     }
 }
 
 /// Adds the status of a new VolumeAttachment, which starts detached.
-fn prepare(attachment: &mut VolumeAttachment) {
+fn set_initial_status(attachment: &mut VolumeAttachment) {
     attachment.status.get_or_insert_default();
 }
 
@@ -43,7 +43,7 @@ impl Validate for VolumeAttachment {
 
     fn validate(errors: &mut Errors, attachment: &Self) {
         let spec = &attachment.spec;
-        volume::csi_driver(errors, &spec.attacher, &SPEC.child("attacher"));
+        volume::validate_csi_driver_name(errors, &spec.attacher, &SPEC.child("attacher"));
         errors.format(&SPEC.child("nodeName"), &spec.node_name, names::dns1123_subdomain);
         let path = SPEC.child("source");
         let detail = "must specify exactly one of inlineVolumeSpec and persistentVolumeName";
@@ -55,9 +55,11 @@ impl Validate for VolumeAttachment {
                 name,
                 names::dns1123_subdomain,
             ),
-            (None, Some(volume)) => {
-                persistent_volume::inline_spec(errors, volume, &path.child("inlineVolumeSpec"))
-            }
+            (None, Some(volume)) => persistent_volume::validate_inline_spec(
+                errors,
+                volume,
+                &path.child("inlineVolumeSpec"),
+            ),
         }
     }
 
@@ -65,7 +67,7 @@ impl Validate for VolumeAttachment {
     fn validate_update(errors: &mut Errors, new: &Self, old: &Self, _: Part) {
         errors.immutable(&SPEC, &new.spec, &old.spec);
         let status = or_default(&new.status);
-        map_size(
+        validate_map_size(
             errors,
             &or_default(&status.attachment_metadata),
             &STATUS.child("attachmentMetadata"),
@@ -118,12 +120,12 @@ mod tests {
             }}),
             default: |_| {},
         };
-        kind.creates(&[
+        kind.assert_create_cases(&[
             ("/spec/attacher", json!(""), &["spec.attacher: Required"]),
             ("/spec/nodeName", json!(""), &["spec.nodeName: Invalid"]),
             ("/spec/source", json!({}), &["spec.source: Required"]),
         ]);
-        kind.updates(
+        kind.assert_update_cases(
             Part::Main,
             &[("/spec/nodeName", json!("m"), &["spec: Invalid: field is immutable"])],
         );

@@ -3,7 +3,7 @@
 
 use k8s_openapi::api::storage::v1::VolumeAttributesClass;
 
-use super::{STORAGE, driver_and_parameters, unchanged};
+use super::{STORAGE, forbid_field_change, validate_driver_and_parameters};
 use crate::catalogue::{Part, Resource, Typed, Validate};
 use crate::field::{Errors, Path, or_default};
 use crate::table::{self, AGE, Column, NAME, Printer};
@@ -23,7 +23,7 @@ impl Validate for VolumeAttributesClass {
     const META: MetaRules = super::META;
 
     fn validate(errors: &mut Errors, class: &Self) {
-        driver_and_parameters(
+        validate_driver_and_parameters(
             errors,
             "driverName",
             &class.driver_name,
@@ -38,8 +38,8 @@ impl Validate for VolumeAttributesClass {
     /// Checks an update of a VolumeAttributesClass: all fields are immutable.
     fn validate_update(errors: &mut Errors, new: &Self, old: &Self, _: Part) {
         Self::validate(errors, new);
-        unchanged(errors, "driverName", &new.driver_name, &old.driver_name);
-        unchanged(errors, "parameters", &new.parameters, &old.parameters);
+        forbid_field_change(errors, "driverName", &new.driver_name, &old.driver_name);
+        forbid_field_change(errors, "parameters", &new.parameters, &old.parameters);
     }
 }
 
@@ -63,10 +63,13 @@ mod tests {
             minimal: json!({"metadata": {"name": "a"}, "driverName": "example.com", "parameters": {"a": "b"}}),
             default: |_| {},
         };
-        kind.creates(&[
+        kind.assert_create_cases(&[
             ("/driverName", json!(""), &["driverName: Required"]),
             ("/parameters", json!({}), &["parameters: Required"]),
         ]);
-        kind.updates(Part::Main, &[("/parameters/a", json!("c"), &["parameters: Forbidden"])]);
+        kind.assert_update_cases(
+            Part::Main,
+            &[("/parameters/a", json!("c"), &["parameters: Forbidden"])],
+        );
     }
 }

@@ -5,29 +5,31 @@ use std::collections::{HashMap, HashSet};
 
 use serde_json::{Map, Value};
 
-use super::{Fields, clean, clean_item, malformed, merge_map};
-use crate::patch::order::{arrange, identity};
+use super::{
+    FieldTypeInfo, malformed_patch_error, merge_map, strip_directives, strip_item_directives,
+};
+use crate::patch::order::{item_identity, sort_merged_items};
 use crate::patch::{PatchError, directive};
 use crate::shape::{Merge, Shape};
 
 /// Items of a patch that may merge lists into the same item. Each walks that item's lists again,
 /// so without a limit the work would be quadratic.
-const MAX_REPEATS: usize = 16;
+const MAX_ITEMS_PER_KEY: usize = 16;
 
 /// Applies `$setElementOrder/LIST`, together with the patch of that list.
 pub(super) fn set_element_orders(
     object: &mut Map<String, Value>,
     patch: &mut Map<String, Value>,
-    fields: Fields,
+    fields: FieldTypeInfo,
 ) -> Result<(), PatchError> {
     let directives: Vec<String> =
         patch.keys().filter(|key| key.starts_with(directive::SET_ELEMENT_ORDER)).cloned().collect();
     for key in directives {
         let list = &key[directive::SET_ELEMENT_ORDER.len()..];
         let Some(Value::Array(order)) = patch.remove(&key) else {
-            return Err(malformed(format!("{key} must be a list")));
+            return Err(malformed_patch_error(format!("{key} must be a list")));
         };
-        let (field, shape) = fields.field(list);
+        let (field, shape) = fields.field_and_shape(list);
         let merge = field.map_or(Merge::Replace, |field| field.merge);
         let merge_key = match merge {
             Merge::ByKey(key) => Some(key),
@@ -44,39 +46,45 @@ pub(super) fn set_element_orders(
                 continue;
             }
         };
-        check_order(&patched, &order, merge_key, &key)?;
-        if let Some(gone) = patch.remove(&format!("{}{list}", directive::DELETE_FROM_LIST)) {
-            delete_from_list(object, list, &gone)?;
+        check_items_are_in_order_list(&patched, &order, merge_key, &key)?;
+        if let Some(values_to_delete) =
+            patch.remove(&format!("{}{list}", directive::DELETE_FROM_LIST))
+        {
+            delete_from_list(object, list, &values_to_delete)?;
         }
         let old = match object.get_mut(list) {
             Some(Value::Array(items)) => std::mem::take(items),
             _ if patched.is_empty() => continue,
             _ => Vec::new(),
         };
-        let old_order: Vec<String> = old.iter().map(|item| identity(item, merge_key)).collect();
+        let old_order: Vec<String> =
+            old.iter().map(|item| item_identity(item, merge_key)).collect();
         let mut merged = old;
-        merge_list(&mut merged, patched, merge, item_fields(shape))?;
-        let arranged = arrange(merged, &order, &old_order, merge_key);
+        merge_list(&mut merged, patched, merge, list_item_type_info(shape))?;
+        let arranged = sort_merged_items(merged, &order, &old_order, merge_key);
         object.insert(list.to_owned(), Value::Array(arranged));
     }
     Ok(())
 }
 
 /// Every item that a patch writes must have a place in its order.
-fn check_order(
+fn check_items_are_in_order_list(
     patched: &[Value],
     order: &[Value],
     key: Option<&str>,
     name: &str,
 ) -> Result<(), PatchError> {
-    let known: HashSet<String> = order.iter().map(|item| identity(item, key)).collect();
+    let known: HashSet<String> = order.iter().map(|item| item_identity(item, key)).collect();
     let is_directive = |item: &&Value| item.get(directive::PATCH).is_some();
     match patched
         .iter()
         .filter(|item| !is_directive(item))
-        .find(|item| !known.contains(&identity(item, key)))
+        .find(|item| !known.contains(&item_identity(item, key)))
     {
-        Some(item) => Err(malformed(format!("the item {} is not in {name}", identity(item, key)))),
+        Some(item) => Err(malformed_patch_error(format!(
+            "the item {} is not in {name}",
+            item_identity(item, key)
+        ))),
         None => Ok(()),
     }
 }
@@ -84,14 +92,18 @@ fn check_order(
 pub(super) fn delete_from_list(
     object: &mut Map<String, Value>,
     list: &str,
-    gone: &Value,
+    values_to_delete: &Value,
 ) -> Result<(), PatchError> {
-    let Value::Array(gone) = gone else {
-        return Err(malformed(format!("{}{list} must be a list", directive::DELETE_FROM_LIST)));
+    let Value::Array(values_to_delete) = values_to_delete else {
+        return Err(malformed_patch_error(format!(
+            "{}{list} must be a list",
+            directive::DELETE_FROM_LIST
+        )));
     };
     if let Some(Value::Array(items)) = object.get_mut(list) {
-        let gone: HashSet<String> = gone.iter().map(Value::to_string).collect();
-        items.retain(|item| !gone.contains(&item.to_string()));
+        let values_to_delete: HashSet<String> =
+            values_to_delete.iter().map(Value::to_string).collect();
+        items.retain(|item| !values_to_delete.contains(&item.to_string()));
     }
     Ok(())
 }
@@ -100,93 +112,100 @@ pub(super) fn merge_list(
     old: &mut Vec<Value>,
     new: Vec<Value>,
     merge: Merge,
-    item: Fields,
+    item_type: FieldTypeInfo,
 ) -> Result<(), PatchError> {
     match merge {
-        Merge::Replace => *old = new.into_iter().filter_map(clean_item).collect(),
+        Merge::Replace => *old = new.into_iter().filter_map(strip_item_directives).collect(),
         Merge::Values => {
             let old_order: Vec<String> = old.iter().map(Value::to_string).collect();
             let mut seen: HashSet<String> = old_order.iter().cloned().collect();
             let added: Vec<Value> =
                 new.iter().filter(|value| seen.insert(value.to_string())).cloned().collect();
             old.extend(added);
-            *old = arrange(std::mem::take(old), &new, &old_order, None);
+            *old = sort_merged_items(std::mem::take(old), &new, &old_order, None);
         }
-        Merge::ByKey(key) => merge_items(old, new, key, item)?,
+        Merge::ByKey(key) => merge_list_by_key(old, new, key, item_type)?,
     }
     Ok(())
 }
 
 /// Merges a list of objects by their merge key.
-fn merge_items(
+fn merge_list_by_key(
     old: &mut Vec<Value>,
     mut new: Vec<Value>,
     key: &str,
-    item: Fields,
+    item_type: FieldTypeInfo,
 ) -> Result<(), PatchError> {
-    let how = |item: &Value| item.get(directive::PATCH).cloned();
-    if new.iter().any(|item| how(item).is_some_and(|how| how == "replace")) {
-        new.retain(|item| how(item).is_none());
-        *old = new.into_iter().filter_map(clean_item).collect();
+    let patch_type_of = |item: &Value| item.get(directive::PATCH).cloned();
+    if new.iter().any(|item| patch_type_of(item).is_some_and(|patch_type| patch_type == "replace"))
+    {
+        new.retain(|item| patch_type_of(item).is_none());
+        *old = new.into_iter().filter_map(strip_item_directives).collect();
         return Ok(());
     }
-    let mut gone = HashSet::new();
+    let mut deleted_ids = HashSet::new();
     for item in &new {
-        match how(item) {
-            Some(how) if how == "delete" => _ = gone.insert(keyed(item, key)?),
-            Some(how) => {
-                return Err(malformed(format!("unknown patch type found in a list: {how}")));
+        match patch_type_of(item) {
+            Some(patch_type) if patch_type == "delete" => {
+                _ = deleted_ids.insert(required_merge_key_value(item, key)?)
+            }
+            Some(patch_type) => {
+                return Err(malformed_patch_error(format!(
+                    "unknown patch type found in a list: {patch_type}"
+                )));
             }
             None => {}
         }
     }
-    old.retain(|item| !gone.contains(&identity(item, Some(key))));
-    new.retain(|item| how(item).is_none());
+    old.retain(|item| !deleted_ids.contains(&item_identity(item, Some(key))));
+    new.retain(|item| patch_type_of(item).is_none());
 
-    let old_order: Vec<String> = old.iter().map(|item| identity(item, Some(key))).collect();
-    let mut places = HashMap::new();
-    for (place, id) in old_order.iter().enumerate() {
-        places.entry(id.clone()).or_insert(place);
+    let old_order: Vec<String> = old.iter().map(|item| item_identity(item, Some(key))).collect();
+    let mut positions = HashMap::new();
+    for (position, id) in old_order.iter().enumerate() {
+        positions.entry(id.clone()).or_insert(position);
     }
     let order: Vec<Value> = new.clone();
     let mut repeats: HashMap<String, usize> = HashMap::new();
     for patch in new {
-        let id = keyed(&patch, key)?;
+        let id = required_merge_key_value(&patch, key)?;
         let seen = repeats.entry(id.clone()).or_default();
-        *seen += usize::from(has_list(&patch));
-        if *seen > MAX_REPEATS {
+        *seen += usize::from(contains_a_list(&patch));
+        if *seen > MAX_ITEMS_PER_KEY {
             return Err(PatchError::TooLarge(format!(
-                "the patch has more than {MAX_REPEATS} items with the {key} {id}; join them"
+                "the patch has more than {MAX_ITEMS_PER_KEY} items with the {key} {id}; join them"
             )));
         }
-        match (places.get(&id).and_then(|place| old.get_mut(*place)), patch) {
-            (Some(Value::Object(have)), Value::Object(patch)) => merge_map(have, patch, item)?,
+        match (positions.get(&id).and_then(|position| old.get_mut(*position)), patch) {
+            (Some(Value::Object(existing)), Value::Object(patch)) => {
+                merge_map(existing, patch, item_type)?
+            }
             (_, patch) => {
-                places.insert(id, old.len());
-                old.push(clean(patch));
+                positions.insert(id, old.len());
+                old.push(strip_directives(patch));
             }
         }
     }
-    *old = arrange(std::mem::take(old), &order, &old_order, Some(key));
+    *old = sort_merged_items(std::mem::take(old), &order, &old_order, Some(key));
     Ok(())
 }
 
-fn has_list(value: &Value) -> bool {
-    value.is_array() || value.as_object().is_some_and(|map| map.values().any(has_list))
+fn contains_a_list(value: &Value) -> bool {
+    value.is_array() || value.as_object().is_some_and(|map| map.values().any(contains_a_list))
 }
 
-fn keyed(item: &Value, key: &str) -> Result<String, PatchError> {
+fn required_merge_key_value(item: &Value, key: &str) -> Result<String, PatchError> {
     match item.get(key) {
-        Some(Value::Null) | None => {
-            Err(malformed(format!("map: {item} does not contain declared merge key: {key}")))
-        }
+        Some(Value::Null) | None => Err(malformed_patch_error(format!(
+            "map: {item} does not contain declared merge key: {key}"
+        ))),
         Some(value) => Ok(value.to_string()),
     }
 }
 
-pub(super) fn item_fields(shape: Shape) -> Fields {
+pub(super) fn list_item_type_info(shape: Shape) -> FieldTypeInfo {
     match shape {
-        Shape::List(item) => Fields::of(item.shape()),
-        _ => Fields::Unknown,
+        Shape::List(item) => FieldTypeInfo::of_shape(item.shape()),
+        _ => FieldTypeInfo::Unknown,
     }
 }

@@ -22,7 +22,7 @@ use std::collections::HashSet;
 
 use serde_json::{Map, Value};
 
-use self::lists::{delete_from_list, item_fields, merge_list, set_element_orders};
+use self::lists::{delete_from_list, list_item_type_info, merge_list, set_element_orders};
 use super::{PatchError, directive};
 use crate::shape::{Element, Field, Merge, Shape, Struct};
 
@@ -34,39 +34,39 @@ pub fn apply_strategic(
     shape: &'static Struct,
 ) -> Result<(), PatchError> {
     let (Value::Object(object), Value::Object(patch)) = (object, patch) else {
-        return Err(malformed("a strategic merge patch must be an object"));
+        return Err(malformed_patch_error("a strategic merge patch must be an object"));
     };
-    merge_map(object, patch.clone(), Fields::Of(shape))
+    merge_map(object, patch.clone(), FieldTypeInfo::Struct(shape))
 }
 
 /// Type information for the fields of an object.
 #[derive(Clone, Copy)]
-enum Fields {
+enum FieldTypeInfo {
     /// The fields of a type.
-    Of(&'static Struct),
+    Struct(&'static Struct),
     /// A map with values of one shape.
     Map(Element),
     /// No type: lists are replaced.
     Unknown,
 }
 
-impl Fields {
-    fn field(self, name: &str) -> (Option<&'static Field>, Shape) {
+impl FieldTypeInfo {
+    fn field_and_shape(self, name: &str) -> (Option<&'static Field>, Shape) {
         match self {
-            Fields::Of(shape) => {
+            FieldTypeInfo::Struct(shape) => {
                 let field = shape.field(name);
                 (field, field.map_or(Shape::Any, Field::shape))
             }
-            Fields::Map(element) => (None, element.shape()),
-            Fields::Unknown => (None, Shape::Any),
+            FieldTypeInfo::Map(element) => (None, element.shape()),
+            FieldTypeInfo::Unknown => (None, Shape::Any),
         }
     }
 
-    fn of(shape: Shape) -> Fields {
+    fn of_shape(shape: Shape) -> FieldTypeInfo {
         match shape {
-            Shape::Struct(shape) => Fields::Of(shape),
-            Shape::Map(element) => Fields::Map(element),
-            _ => Fields::Unknown,
+            Shape::Struct(shape) => FieldTypeInfo::Struct(shape),
+            Shape::Map(element) => FieldTypeInfo::Map(element),
+            _ => FieldTypeInfo::Unknown,
         }
     }
 }
@@ -74,17 +74,21 @@ impl Fields {
 fn merge_map(
     object: &mut Map<String, Value>,
     mut patch: Map<String, Value>,
-    fields: Fields,
+    fields: FieldTypeInfo,
 ) -> Result<(), PatchError> {
-    if let Some(how) = patch.remove(directive::PATCH) {
-        match how.as_str() {
+    if let Some(patch_type) = patch.remove(directive::PATCH) {
+        match patch_type.as_str() {
             Some("replace") => *object = without_directives(patch),
             Some("delete") => object.clear(),
-            _ => return Err(malformed(format!("unknown patch type found: {how}"))),
+            _ => {
+                return Err(malformed_patch_error(format!(
+                    "unknown patch type found: {patch_type}"
+                )));
+            }
         }
         return Ok(());
     }
-    retain_keys(object, &mut patch)?;
+    apply_retain_keys(object, &mut patch)?;
     set_element_orders(object, &mut patch, fields)?;
     for (key, value) in patch {
         if let Some(list) = key.strip_prefix(directive::DELETE_FROM_LIST) {
@@ -95,7 +99,7 @@ fn merge_map(
             object.remove(&key);
             continue;
         }
-        let (field, shape) = fields.field(&key);
+        let (field, shape) = fields.field_and_shape(&key);
         match (object.get_mut(&key), value) {
             (Some(Value::Object(_)), Value::Object(new))
                 if field.is_some_and(|field| field.replace) =>
@@ -103,16 +107,16 @@ fn merge_map(
                 object.insert(key, Value::Object(without_directives(new)));
             }
             (Some(Value::Object(old)), Value::Object(new)) => {
-                merge_map(old, new, Fields::of(shape))?
+                merge_map(old, new, FieldTypeInfo::of_shape(shape))?
             }
             (Some(Value::Array(old)), Value::Array(new)) => {
                 let merge = field.map_or(Merge::Replace, |field| field.merge);
-                merge_list(old, new, merge, item_fields(shape))?;
+                merge_list(old, new, merge, list_item_type_info(shape))?;
             }
             // The object to delete does not exist.
-            (None, new) if deletes(&new) => {}
+            (None, new) if has_delete_directive(&new) => {}
             (_, new) => {
-                object.insert(key, clean(new));
+                object.insert(key, strip_directives(new));
             }
         }
     }
@@ -120,16 +124,18 @@ fn merge_map(
 }
 
 /// Drops the keys that the patch does not list in `$retainKeys`.
-fn retain_keys(
+fn apply_retain_keys(
     object: &mut Map<String, Value>,
     patch: &mut Map<String, Value>,
 ) -> Result<(), PatchError> {
     let Some(keys) = patch.remove(directive::RETAIN_KEYS) else { return Ok(()) };
-    let Value::Array(keys) = keys else { return Err(malformed("$retainKeys must be a list")) };
+    let Value::Array(keys) = keys else {
+        return Err(malformed_patch_error("$retainKeys must be a list"));
+    };
     let keys: HashSet<&str> = keys.iter().filter_map(Value::as_str).collect();
     for (key, value) in patch.iter() {
         if !key.starts_with('$') && !value.is_null() && !keys.contains(key.as_str()) {
-            return Err(malformed(format!("{key} is patched but not in $retainKeys")));
+            return Err(malformed_patch_error(format!("{key} is patched but not in $retainKeys")));
         }
     }
     object.retain(|key, _| keys.contains(key.as_str()));
@@ -138,26 +144,28 @@ fn retain_keys(
 
 /// Cleans a value that the patch adds: nothing exists that it could remove, so
 /// `null` and directives are left out.
-fn clean(value: Value) -> Value {
+fn strip_directives(value: Value) -> Value {
     match value {
         Value::Object(map) => Value::Object(without_directives(map)),
-        Value::Array(items) => Value::Array(items.into_iter().filter_map(clean_item).collect()),
-        plain => plain,
+        Value::Array(items) => {
+            Value::Array(items.into_iter().filter_map(strip_item_directives).collect())
+        }
+        scalar => scalar,
     }
 }
 
-fn clean_item(item: Value) -> Option<Value> {
+fn strip_item_directives(item: Value) -> Option<Value> {
     match item.get(directive::PATCH).and_then(Value::as_str) {
         Some("delete") => None,
         // A bare `{$patch: replace}` applies to the list, not to an item.
         Some("replace") if item.as_object().is_some_and(|map| map.len() == 1) => None,
-        _ => Some(clean(item)),
+        _ => Some(strip_directives(item)),
     }
 }
 
 /// Whether a value deletes its counterpart in the object.
-fn deletes(value: &Value) -> bool {
-    value.get(directive::PATCH).is_some_and(|how| how == "delete")
+fn has_delete_directive(value: &Value) -> bool {
+    value.get(directive::PATCH).is_some_and(|patch_type| patch_type == "delete")
 }
 
 fn without_directives(map: Map<String, Value>) -> Map<String, Value> {
@@ -167,12 +175,12 @@ fn without_directives(map: Map<String, Value>) -> Map<String, Value> {
             || key.starts_with(directive::SET_ELEMENT_ORDER)
             || key.starts_with(directive::DELETE_FROM_LIST)
     };
-    let kept = map
-        .into_iter()
-        .filter(|(key, value)| !value.is_null() && !is_directive(key) && !deletes(value));
-    kept.map(|(key, value)| (key, clean(value))).collect()
+    let remaining = map.into_iter().filter(|(key, value)| {
+        !value.is_null() && !is_directive(key) && !has_delete_directive(value)
+    });
+    remaining.map(|(key, value)| (key, strip_directives(value))).collect()
 }
 
-fn malformed(message: impl Into<String>) -> PatchError {
+fn malformed_patch_error(message: impl Into<String>) -> PatchError {
     PatchError::Malformed(message.into())
 }

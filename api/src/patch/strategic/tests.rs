@@ -5,7 +5,7 @@ use serde_json::json;
 
 use super::*;
 
-fn pod() -> &'static Struct {
+fn pod_shape() -> &'static Struct {
     Struct::named("core.v1.Pod").unwrap()
 }
 
@@ -92,13 +92,14 @@ fn merges_by_type() {
         ),
     ];
     for (name, mut object, patch, expected) in cases {
-        apply_strategic(&mut object, &patch, pod()).unwrap_or_else(|err| panic!("{name}: {err}"));
+        apply_strategic(&mut object, &patch, pod_shape())
+            .unwrap_or_else(|err| panic!("{name}: {err}"));
         assert_eq!(object, expected, "{name}");
     }
 }
 
 #[test]
-fn refusals() {
+fn malformed_patches_are_rejected() {
     let cases = [
         (json!([]), "must be an object"),
         (json!({"$patch": "grow"}), "unknown patch type"),
@@ -118,13 +119,13 @@ fn refusals() {
     ];
     for (patch, expected) in cases {
         let mut object = json!({"metadata": {}, "spec": {"containers": [{"name": "a"}]}});
-        let err = apply_strategic(&mut object, &patch, pod()).unwrap_err().to_string();
+        let err = apply_strategic(&mut object, &patch, pod_shape()).unwrap_err().to_string();
         assert!(err.contains(expected), "{patch}: {err}");
     }
 }
 
 /// Random patches and pods made of names with a meaning in patches.
-fn anything() -> impl Strategy<Value = Value> {
+fn any_patch_or_pod() -> impl Strategy<Value = Value> {
     const KEYS: [&str; 10] = [
         "spec",
         "metadata",
@@ -155,18 +156,18 @@ fn anything() -> impl Strategy<Value = Value> {
 
 proptest! {
     #[test]
-    fn random_patches_never_panic(mut object in anything(), patch in anything()) {
+    fn random_patches_never_panic(mut object in any_patch_or_pod(), patch in any_patch_or_pod()) {
         // Both a result and an error are fine; a panic is not.
-        let _ = apply_strategic(&mut object, &patch, pod());
+        let _ = apply_strategic(&mut object, &patch, pod_shape());
     }
 
     #[test]
-    fn patches_are_idempotent(patch in anything()) {
+    fn patches_are_idempotent(patch in any_patch_or_pod()) {
         let mut once = json!({"metadata": {"finalizers": ["a"]}, "spec": {"containers": [{"name": "a"}, {"name": "b"}]}});
-        if apply_strategic(&mut once, &patch, pod()).is_ok() {
+        if apply_strategic(&mut once, &patch, pod_shape()).is_ok() {
             let mut twice = once.clone();
             // A wrong directive shows only where there is something to merge.
-            if apply_strategic(&mut twice, &patch, pod()).is_ok() {
+            if apply_strategic(&mut twice, &patch, pod_shape()).is_ok() {
                 prop_assert_eq!(twice, once);
             }
         }

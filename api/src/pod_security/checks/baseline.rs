@@ -6,25 +6,26 @@ use serde_json::Value;
 
 use super::restricted;
 use super::words::{
-    containers, containers_with, has_own_users, named, plural, quoted, setters, violation,
+    all_containers, describe_offenders, format_container_names, has_user_namespace, quote_and_join,
+    report_violation, singular_or_plural, violating_container_names,
 };
 use crate::pod_security::{Version, Violation};
 use crate::untyped::{items, text};
 
-pub(super) fn app_armor(_: Version, pod: &Value) -> Option<Violation> {
-    const ANNOTATION: &str = "container.apparmor.security.beta.kubernetes.io/";
-    let mut values = BTreeSet::new();
-    let mut bad = |context: &Value| {
+pub(super) fn check_app_armor(_: Version, pod: &Value) -> Option<Violation> {
+    const ANNOTATION_PREFIX: &str = "container.apparmor.security.beta.kubernetes.io/";
+    let mut forbidden_types = BTreeSet::new();
+    let mut violates = |context: &Value| {
         let kind = text(&context["appArmorProfile"]["type"]);
-        let bad = !matches!(kind, "" | "RuntimeDefault" | "Localhost");
-        if bad {
-            values.insert(kind.to_owned());
+        let is_forbidden = !matches!(kind, "" | "RuntimeDefault" | "Localhost");
+        if is_forbidden {
+            forbidden_types.insert(kind.to_owned());
         }
-        bad
+        is_forbidden
     };
-    let by_pod = bad(&pod["spec"]["securityContext"]);
-    let names = containers_with(pod, &mut bad);
-    let mut by: Vec<String> = setters(by_pod, &names).into_iter().collect();
+    let pod_violates = violates(&pod["spec"]["securityContext"]);
+    let names = violating_container_names(pod, &mut violates);
+    let mut offenders: Vec<String> = describe_offenders(pod_violates, &names).into_iter().collect();
     let mut annotations: Vec<String> = pod["metadata"]["annotations"]
         .as_object()
         .into_iter()
@@ -33,46 +34,55 @@ pub(super) fn app_armor(_: Version, pod: &Value) -> Option<Violation> {
             let value = text(value);
             let allowed =
                 value.is_empty() || value == "runtime/default" || value.starts_with("localhost/");
-            key.starts_with(ANNOTATION) && !allowed
+            key.starts_with(ANNOTATION_PREFIX) && !allowed
         })
         .map(|(key, value)| format!("{key}={:?}", text(value)))
         .collect();
     annotations.sort();
     if !annotations.is_empty() {
-        by.push(plural("annotation", "annotations", annotations.len()).to_owned());
+        offenders
+            .push(singular_or_plural("annotation", "annotations", annotations.len()).to_owned());
     }
-    if by.is_empty() {
+    if offenders.is_empty() {
         return None;
     }
-    let values: Vec<String> = values.into_iter().chain(annotations).collect();
-    violation(
-        plural("forbidden AppArmor profile", "forbidden AppArmor profiles", values.len()),
+    let forbidden_values: Vec<String> = forbidden_types.into_iter().chain(annotations).collect();
+    report_violation(
+        singular_or_plural(
+            "forbidden AppArmor profile",
+            "forbidden AppArmor profiles",
+            forbidden_values.len(),
+        ),
         format!(
             "{} must not set AppArmor profile type to {}",
-            by.join(" and "),
-            quoted(values.iter().map(String::as_str))
+            offenders.join(" and "),
+            quote_and_join(forbidden_values.iter().map(String::as_str))
         ),
     )
 }
 
 /// The added capabilities beyond `allowed`, and the containers that add them.
-pub(super) fn added<'a>(pod: &'a Value, allowed: &[&str]) -> Option<(Vec<&'a str>, String)> {
-    let mut extra = BTreeSet::new();
-    let names = containers_with(pod, |context| {
+pub(super) fn find_forbidden_capabilities<'a>(
+    pod: &'a Value,
+    allowed: &[&str],
+) -> Option<(Vec<&'a str>, String)> {
+    let mut all_forbidden = BTreeSet::new();
+    let names = violating_container_names(pod, |context| {
         let added = items(&context["capabilities"]["add"]).iter().map(text);
-        let bad: Vec<&str> = added.filter(|capability| !allowed.contains(capability)).collect();
-        extra.extend(bad.iter().copied());
-        !bad.is_empty()
+        let forbidden: Vec<&str> =
+            added.filter(|capability| !allowed.contains(capability)).collect();
+        all_forbidden.extend(forbidden.iter().copied());
+        !forbidden.is_empty()
     });
     let detail = format!(
         "{} must not include {} in securityContext.capabilities.add",
-        named(&names),
-        quoted(extra)
+        format_container_names(&names),
+        quote_and_join(all_forbidden)
     );
     (!names.is_empty()).then_some((names, detail))
 }
 
-pub(super) fn capabilities(_: Version, pod: &Value) -> Option<Violation> {
+pub(super) fn check_capabilities(_: Version, pod: &Value) -> Option<Violation> {
     const ALLOWED: [&str; 13] = [
         "AUDIT_WRITE",
         "CHOWN",
@@ -88,20 +98,21 @@ pub(super) fn capabilities(_: Version, pod: &Value) -> Option<Violation> {
         "SETUID",
         "SYS_CHROOT",
     ];
-    violation("non-default capabilities", added(pod, &ALLOWED)?.1)
+    let (_, detail) = find_forbidden_capabilities(pod, &ALLOWED)?;
+    report_violation("non-default capabilities", detail)
 }
 
-pub(super) fn host_namespaces(_: Version, pod: &Value) -> Option<Violation> {
-    let shared = ["hostNetwork", "hostPID", "hostIPC"];
-    let shared: Vec<String> = shared
+pub(super) fn check_host_namespaces(_: Version, pod: &Value) -> Option<Violation> {
+    let fields = ["hostNetwork", "hostPID", "hostIPC"];
+    let shared: Vec<String> = fields
         .iter()
         .filter(|field| pod["spec"][**field] == true)
         .map(|field| format!("{field}=true"))
         .collect();
-    if shared.is_empty() { None } else { violation("host namespaces", shared.join(", ")) }
+    if shared.is_empty() { None } else { report_violation("host namespaces", shared.join(", ")) }
 }
 
-pub(super) fn host_path(_: Version, pod: &Value) -> Option<Violation> {
+pub(super) fn check_host_path_volumes(_: Version, pod: &Value) -> Option<Violation> {
     let names: Vec<&str> = items(&pod["spec"]["volumes"])
         .iter()
         .filter(|volume| !volume["hostPath"].is_null())
@@ -110,22 +121,26 @@ pub(super) fn host_path(_: Version, pod: &Value) -> Option<Violation> {
     if names.is_empty() {
         return None;
     }
-    let detail = format!("{} {}", plural("volume", "volumes", names.len()), quoted(names));
-    violation("hostPath volumes", detail)
+    let detail = format!(
+        "{} {}",
+        singular_or_plural("volume", "volumes", names.len()),
+        quote_and_join(names)
+    );
+    report_violation("hostPath volumes", detail)
 }
 
-pub(super) fn host_ports(_: Version, pod: &Value) -> Option<Violation> {
+pub(super) fn check_host_ports(_: Version, pod: &Value) -> Option<Violation> {
     let mut ports = BTreeSet::new();
     let mut names = Vec::new();
-    for container in containers(pod) {
-        let own: Vec<String> = items(&container["ports"])
+    for container in all_containers(pod) {
+        let host_ports: Vec<String> = items(&container["ports"])
             .iter()
             .filter_map(|port| port["hostPort"].as_i64().filter(|port| *port != 0))
             .map(|port| port.to_string())
             .collect();
-        if !own.is_empty() {
+        if !host_ports.is_empty() {
             names.push(text(&container["name"]));
-            ports.extend(own);
+            ports.extend(host_ports);
         }
     }
     if names.is_empty() {
@@ -133,23 +148,23 @@ pub(super) fn host_ports(_: Version, pod: &Value) -> Option<Violation> {
     }
     let detail = format!(
         "{} {} {} {}",
-        named(&names),
-        plural("uses", "use", names.len()),
-        plural("hostPort", "hostPorts", ports.len()),
+        format_container_names(&names),
+        singular_or_plural("uses", "use", names.len()),
+        singular_or_plural("hostPort", "hostPorts", ports.len()),
         ports.into_iter().collect::<Vec<_>>().join(", ")
     );
-    violation("hostPort", detail)
+    report_violation("hostPort", detail)
 }
 
 /// Probes must target the pod itself. A probe with another host would make the
 /// node connect to that host.
-pub(super) fn probe_hosts(version: Version, pod: &Value) -> Option<Violation> {
-    if !version.since(34) {
+pub(super) fn check_probe_hosts(version: Version, pod: &Value) -> Option<Violation> {
+    if !version.is_at_least(34) {
         return None;
     }
     let mut names = BTreeSet::new();
     let mut hosts = BTreeSet::new();
-    for container in containers(pod) {
+    for container in all_containers(pod) {
         let probes = ["livenessProbe", "readinessProbe", "startupProbe"].map(|key| &container[key]);
         let hooks = ["postStart", "preStop"].map(|key| &container["lifecycle"][key]);
         for action in probes.into_iter().chain(hooks) {
@@ -168,84 +183,92 @@ pub(super) fn probe_hosts(version: Version, pod: &Value) -> Option<Violation> {
     let count = hosts.len();
     let detail = format!(
         "{} {} {} {}",
-        named(&names),
-        plural("uses", "use", names.len()),
-        plural("probe or lifecycle host", "probe or lifecycle hosts", count),
-        quoted(hosts)
+        format_container_names(&names),
+        singular_or_plural("uses", "use", names.len()),
+        singular_or_plural("probe or lifecycle host", "probe or lifecycle hosts", count),
+        quote_and_join(hosts)
     );
-    violation("probe or lifecycle host", detail)
+    report_violation("probe or lifecycle host", detail)
 }
 
-pub(super) fn privileged(_: Version, pod: &Value) -> Option<Violation> {
-    let names = containers_with(pod, |context| context["privileged"] == true);
-    let by = setters(false, &names)?;
-    violation("privileged", format!("{by} must not set securityContext.privileged=true"))
+pub(super) fn check_privileged(_: Version, pod: &Value) -> Option<Violation> {
+    let names = violating_container_names(pod, |context| context["privileged"] == true);
+    let offenders = describe_offenders(false, &names)?;
+    report_violation(
+        "privileged",
+        format!("{offenders} must not set securityContext.privileged=true"),
+    )
 }
 
-pub(super) fn proc_mount(version: Version, pod: &Value) -> Option<Violation> {
-    if has_own_users(version, pod) { None } else { restricted::proc_mount(version, pod) }
+pub(super) fn check_proc_mount(version: Version, pod: &Value) -> Option<Violation> {
+    if has_user_namespace(version, pod) { None } else { restricted::check_proc_mount(version, pod) }
 }
 
-pub(super) fn se_linux(version: Version, pod: &Value) -> Option<Violation> {
-    let mut kinds = BTreeSet::new();
-    let mut user = false;
-    let mut role = false;
-    let mut bad = |context: &Value| {
+pub(super) fn check_se_linux_options(version: Version, pod: &Value) -> Option<Violation> {
+    let mut forbidden_types = BTreeSet::new();
+    let mut any_sets_user = false;
+    let mut any_sets_role = false;
+    let mut violates = |context: &Value| {
         let options = &context["seLinuxOptions"];
         let kind = text(&options["type"]);
-        let known = matches!(kind, "" | "container_t" | "container_init_t" | "container_kvm_t")
-            || kind == "container_engine_t" && version.since(31);
+        let is_allowed_type =
+            matches!(kind, "" | "container_t" | "container_init_t" | "container_kvm_t")
+                || kind == "container_engine_t" && version.is_at_least(31);
         let sets_user = !text(&options["user"]).is_empty();
         let sets_role = !text(&options["role"]).is_empty();
-        if !known {
-            kinds.insert(kind.to_owned());
+        if !is_allowed_type {
+            forbidden_types.insert(kind.to_owned());
         }
-        user |= sets_user;
-        role |= sets_role;
-        !known || sets_user || sets_role
+        any_sets_user |= sets_user;
+        any_sets_role |= sets_role;
+        !is_allowed_type || sets_user || sets_role
     };
-    let by_pod = bad(&pod["spec"]["securityContext"]);
-    let names = containers_with(pod, &mut bad);
-    let by = setters(by_pod, &names)?;
-    let mut data = Vec::new();
-    if !kinds.is_empty() {
-        let word = plural("type", "types", kinds.len());
-        data.push(format!("{word} {}", quoted(kinds.iter().map(String::as_str))));
+    let pod_violates = violates(&pod["spec"]["securityContext"]);
+    let names = violating_container_names(pod, &mut violates);
+    let offenders = describe_offenders(pod_violates, &names)?;
+    let mut problems = Vec::new();
+    if !forbidden_types.is_empty() {
+        let word = singular_or_plural("type", "types", forbidden_types.len());
+        problems
+            .push(format!("{word} {}", quote_and_join(forbidden_types.iter().map(String::as_str))));
     }
-    if user {
-        data.push("user may not be set".to_owned());
+    if any_sets_user {
+        problems.push("user may not be set".to_owned());
     }
-    if role {
-        data.push("role may not be set".to_owned());
+    if any_sets_role {
+        problems.push("role may not be set".to_owned());
     }
-    let detail = format!("{by} set forbidden securityContext.seLinuxOptions: {}", data.join("; "));
-    violation("seLinuxOptions", detail)
+    let detail = format!(
+        "{offenders} set forbidden securityContext.seLinuxOptions: {}",
+        problems.join("; ")
+    );
+    report_violation("seLinuxOptions", detail)
 }
 
 /// Refuses seccomp profiles other than `RuntimeDefault` and `Localhost`.
-pub(super) fn seccomp(_: Version, pod: &Value) -> Option<Violation> {
-    let mut kinds = BTreeSet::new();
-    let mut bad = |context: &Value| {
+pub(super) fn check_seccomp_profile(_: Version, pod: &Value) -> Option<Violation> {
+    let mut forbidden_types = BTreeSet::new();
+    let mut violates = |context: &Value| {
         let profile = &context["seccompProfile"];
         let kind = text(&profile["type"]);
-        let bad = !profile.is_null() && !matches!(kind, "RuntimeDefault" | "Localhost");
-        if bad {
-            kinds.insert(kind.to_owned());
+        let is_forbidden = !profile.is_null() && !matches!(kind, "RuntimeDefault" | "Localhost");
+        if is_forbidden {
+            forbidden_types.insert(kind.to_owned());
         }
-        bad
+        is_forbidden
     };
-    let by_pod = bad(&pod["spec"]["securityContext"]);
-    let names = containers_with(pod, &mut bad);
-    let by = setters(by_pod, &names)?;
-    let kinds = quoted(kinds.iter().map(String::as_str));
-    violation(
+    let pod_violates = violates(&pod["spec"]["securityContext"]);
+    let names = violating_container_names(pod, &mut violates);
+    let offenders = describe_offenders(pod_violates, &names)?;
+    let quoted_types = quote_and_join(forbidden_types.iter().map(String::as_str));
+    report_violation(
         "seccompProfile",
-        format!("{by} must not set securityContext.seccompProfile.type to {kinds}"),
+        format!("{offenders} must not set securityContext.seccompProfile.type to {quoted_types}"),
     )
 }
 
 /// Sysctls that affect only the pod, and the version that allowed each.
-const SYSCTLS: [(&str, u32); 12] = [
+const SAFE_SYSCTLS: [(&str, u32); 12] = [
     ("kernel.shm_rmid_forced", 0),
     ("net.ipv4.ip_local_port_range", 0),
     ("net.ipv4.ip_unprivileged_port_start", 0),
@@ -260,23 +283,26 @@ const SYSCTLS: [(&str, u32); 12] = [
     ("net.ipv4.tcp_wmem", 32),
 ];
 
-pub(super) fn sysctls(version: Version, pod: &Value) -> Option<Violation> {
-    let safe =
-        |name: &str| SYSCTLS.iter().any(|(known, since)| *known == name && version.since(*since));
+pub(super) fn check_sysctls(version: Version, pod: &Value) -> Option<Violation> {
+    let is_safe = |name: &str| {
+        SAFE_SYSCTLS
+            .iter()
+            .any(|(safe_name, first_minor)| *safe_name == name && version.is_at_least(*first_minor))
+    };
     let names: Vec<&str> = items(&pod["spec"]["securityContext"]["sysctls"])
         .iter()
         .map(|sysctl| text(&sysctl["name"]))
-        .filter(|name| !safe(name))
+        .filter(|name| !is_safe(name))
         .collect();
-    if names.is_empty() { None } else { violation("forbidden sysctls", names.join(", ")) }
+    if names.is_empty() { None } else { report_violation("forbidden sysctls", names.join(", ")) }
 }
 
-pub(super) fn host_process(_: Version, pod: &Value) -> Option<Violation> {
-    let bad = |context: &Value| context["windowsOptions"]["hostProcess"] == true;
-    let names = containers_with(pod, bad);
-    let by = setters(bad(&pod["spec"]["securityContext"]), &names)?;
-    violation(
+pub(super) fn check_windows_host_process(_: Version, pod: &Value) -> Option<Violation> {
+    let violates = |context: &Value| context["windowsOptions"]["hostProcess"] == true;
+    let names = violating_container_names(pod, violates);
+    let offenders = describe_offenders(violates(&pod["spec"]["securityContext"]), &names)?;
+    report_violation(
         "hostProcess",
-        format!("{by} must not set securityContext.windowsOptions.hostProcess=true"),
+        format!("{offenders} must not set securityContext.windowsOptions.hostProcess=true"),
     )
 }

@@ -10,45 +10,48 @@ use serde_json::Value;
 use super::{Level, Policy, Version, Violation};
 
 /// A check of a pod; returns its violation, if any.
-pub(super) type Check = fn(Version, &Value) -> Option<Violation>;
+pub(super) type PodSecurityCheck = fn(Version, &Value) -> Option<Violation>;
 
 /// Whether a check of `baseline` also applies under `restricted`.
 #[derive(PartialEq)]
-enum Under {
+enum AppliesToLevels {
     Both,
     /// A stricter check of `restricted` replaces it.
     BaselineOnly,
 }
 
-const BASELINE: [(Check, Under); 12] = [
-    (baseline::app_armor, Under::Both),
-    (baseline::capabilities, Under::BaselineOnly),
-    (baseline::host_namespaces, Under::Both),
-    (baseline::host_path, Under::BaselineOnly),
-    (baseline::host_ports, Under::Both),
-    (baseline::probe_hosts, Under::Both),
-    (baseline::privileged, Under::Both),
-    (baseline::proc_mount, Under::BaselineOnly),
-    (baseline::se_linux, Under::Both),
-    (baseline::seccomp, Under::BaselineOnly),
-    (baseline::sysctls, Under::Both),
-    (baseline::host_process, Under::Both),
+const BASELINE_CHECKS: [(PodSecurityCheck, AppliesToLevels); 12] = [
+    (baseline::check_app_armor, AppliesToLevels::Both),
+    (baseline::check_capabilities, AppliesToLevels::BaselineOnly),
+    (baseline::check_host_namespaces, AppliesToLevels::Both),
+    (baseline::check_host_path_volumes, AppliesToLevels::BaselineOnly),
+    (baseline::check_host_ports, AppliesToLevels::Both),
+    (baseline::check_probe_hosts, AppliesToLevels::Both),
+    (baseline::check_privileged, AppliesToLevels::Both),
+    (baseline::check_proc_mount, AppliesToLevels::BaselineOnly),
+    (baseline::check_se_linux_options, AppliesToLevels::Both),
+    (baseline::check_seccomp_profile, AppliesToLevels::BaselineOnly),
+    (baseline::check_sysctls, AppliesToLevels::Both),
+    (baseline::check_windows_host_process, AppliesToLevels::Both),
 ];
 
-const RESTRICTED: [Check; 7] = [
-    restricted::privilege_escalation,
-    restricted::capabilities,
-    restricted::proc_mount,
-    restricted::volumes,
-    restricted::run_as_non_root,
-    restricted::run_as_user,
-    restricted::seccomp,
+const RESTRICTED_CHECKS: [PodSecurityCheck; 7] = [
+    restricted::check_privilege_escalation,
+    restricted::check_capabilities,
+    restricted::check_proc_mount,
+    restricted::check_volume_types,
+    restricted::check_run_as_non_root,
+    restricted::check_run_as_user,
+    restricted::check_seccomp_profile,
 ];
 
 /// The checks of a policy in the order of their messages.
-pub(super) fn of(policy: Policy) -> impl Iterator<Item = Check> {
-    let restricted = policy.level == Level::Restricted;
-    let baseline = BASELINE.iter().filter(move |(_, under)| !restricted || *under == Under::Both);
-    let more = RESTRICTED.iter().filter(move |_| restricted);
-    baseline.map(|(check, _)| *check).chain(more.copied())
+pub(super) fn checks_for_policy(policy: Policy) -> impl Iterator<Item = PodSecurityCheck> {
+    let is_restricted = policy.level == Level::Restricted;
+    let baseline_checks = BASELINE_CHECKS
+        .iter()
+        .filter(move |(_, levels)| !is_restricted || *levels == AppliesToLevels::Both)
+        .map(|(check, _)| *check);
+    let restricted_checks = RESTRICTED_CHECKS.iter().filter(move |_| is_restricted).copied();
+    baseline_checks.chain(restricted_checks)
 }

@@ -6,61 +6,68 @@ use serde_json::Value;
 
 use super::baseline;
 use super::words::{
-    containers_with, has_own_users, is_windows, named, plural, quoted, setters, violation,
+    describe_offenders, format_container_names, has_user_namespace, is_exempt_windows_pod,
+    quote_and_join, report_violation, singular_or_plural, violating_container_names,
 };
 use crate::pod_security::{Version, Violation};
 use crate::untyped::{items, text};
 
-pub(super) fn privilege_escalation(version: Version, pod: &Value) -> Option<Violation> {
-    if !version.since(8) || is_windows(version, pod) {
+pub(super) fn check_privilege_escalation(version: Version, pod: &Value) -> Option<Violation> {
+    if !version.is_at_least(8) || is_exempt_windows_pod(version, pod) {
         return None;
     }
-    let names = containers_with(pod, |context| context["allowPrivilegeEscalation"] != false);
-    let by = setters(false, &names)?;
-    let detail = format!("{by} must set securityContext.allowPrivilegeEscalation=false");
-    violation("allowPrivilegeEscalation != false", detail)
+    let names =
+        violating_container_names(pod, |context| context["allowPrivilegeEscalation"] != false);
+    let offenders = describe_offenders(false, &names)?;
+    let detail = format!("{offenders} must set securityContext.allowPrivilegeEscalation=false");
+    report_violation("allowPrivilegeEscalation != false", detail)
 }
 
-pub(super) fn capabilities(version: Version, pod: &Value) -> Option<Violation> {
-    if !version.since(22) {
-        return baseline::capabilities(version, pod);
+pub(super) fn check_capabilities(version: Version, pod: &Value) -> Option<Violation> {
+    if !version.is_at_least(22) {
+        return baseline::check_capabilities(version, pod);
     }
-    if is_windows(version, pod) {
+    if is_exempt_windows_pod(version, pod) {
         return None;
     }
-    let keeping = containers_with(pod, |context| {
+    let not_dropping_all = violating_container_names(pod, |context| {
         !items(&context["capabilities"]["drop"]).iter().any(|capability| capability == "ALL")
     });
     let mut details = Vec::new();
-    if !keeping.is_empty() {
+    if !not_dropping_all.is_empty() {
         details.push(format!(
             "{} must set securityContext.capabilities.drop=[\"ALL\"]",
-            named(&keeping)
+            format_container_names(&not_dropping_all)
         ));
     }
-    details.extend(baseline::added(pod, &["NET_BIND_SERVICE"]).map(|(_, detail)| detail));
+    if let Some((_, detail)) = baseline::find_forbidden_capabilities(pod, &["NET_BIND_SERVICE"]) {
+        details.push(detail);
+    }
     if details.is_empty() {
         return None;
     }
-    violation("unrestricted capabilities", details.join("; "))
+    report_violation("unrestricted capabilities", details.join("; "))
 }
 
-pub(super) fn proc_mount(_: Version, pod: &Value) -> Option<Violation> {
-    let mut kinds = BTreeSet::new();
-    let names = containers_with(pod, |context| {
+pub(super) fn check_proc_mount(_: Version, pod: &Value) -> Option<Violation> {
+    let mut forbidden_types = BTreeSet::new();
+    let names = violating_container_names(pod, |context| {
         let kind = text(&context["procMount"]);
-        let bad = !matches!(kind, "" | "Default");
-        if bad {
-            kinds.insert(kind);
+        let is_forbidden = !matches!(kind, "" | "Default");
+        if is_forbidden {
+            forbidden_types.insert(kind);
         }
-        bad
+        is_forbidden
     });
-    let by = setters(false, &names)?;
-    let detail = format!("{by} must not set securityContext.procMount to {}", quoted(kinds));
-    violation("procMount", detail)
+    let offenders = describe_offenders(false, &names)?;
+    let detail = format!(
+        "{offenders} must not set securityContext.procMount to {}",
+        quote_and_join(forbidden_types)
+    );
+    report_violation("procMount", detail)
 }
 
-pub(super) fn volumes(_: Version, pod: &Value) -> Option<Violation> {
+pub(super) fn check_volume_types(_: Version, pod: &Value) -> Option<Violation> {
     const ALLOWED: [&str; 9] = [
         "configMap",
         "csi",
@@ -73,77 +80,83 @@ pub(super) fn volumes(_: Version, pod: &Value) -> Option<Violation> {
         "secret",
     ];
     let mut names = Vec::new();
-    let mut kinds = BTreeSet::new();
+    let mut forbidden_types = BTreeSet::new();
     for volume in items(&pod["spec"]["volumes"]) {
-        let sources = volume.as_object().into_iter().flatten();
+        let fields = volume.as_object().into_iter().flatten();
         let mut sources =
-            sources.filter(|(key, value)| *key != "name" && !value.is_null()).map(|(key, _)| key);
+            fields.filter(|(key, value)| *key != "name" && !value.is_null()).map(|(key, _)| key);
         if let Some(kind) = sources.find(|key| !ALLOWED.contains(&key.as_str())) {
             names.push(text(&volume["name"]));
-            kinds.insert(kind.as_str());
+            forbidden_types.insert(kind.as_str());
         }
     }
     if names.is_empty() {
         return None;
     }
-    let count = names.len();
-    let many = kinds.len();
+    let volume_count = names.len();
+    let type_count = forbidden_types.len();
     let detail = format!(
         "{} {} {} {} {}",
-        plural("volume", "volumes", count),
-        quoted(names),
-        plural("uses", "use", count),
-        plural("restricted volume type", "restricted volume types", many),
-        quoted(kinds)
+        singular_or_plural("volume", "volumes", volume_count),
+        quote_and_join(names),
+        singular_or_plural("uses", "use", volume_count),
+        singular_or_plural("restricted volume type", "restricted volume types", type_count),
+        quote_and_join(forbidden_types)
     );
-    violation("restricted volume types", detail)
+    report_violation("restricted volume types", detail)
 }
 
-pub(super) fn run_as_non_root(version: Version, pod: &Value) -> Option<Violation> {
+pub(super) fn check_run_as_non_root(version: Version, pod: &Value) -> Option<Violation> {
     const REASON: &str = "runAsNonRoot != true";
-    if has_own_users(version, pod) {
+    if has_user_namespace(version, pod) {
         return None;
     }
-    let of_pod = &pod["spec"]["securityContext"]["runAsNonRoot"];
-    let explicit = containers_with(pod, |context| context["runAsNonRoot"] == false);
-    if let Some(by) = setters(*of_pod == false, &explicit) {
-        return violation(REASON, format!("{by} must not set securityContext.runAsNonRoot=false"));
+    let pod_value = &pod["spec"]["securityContext"]["runAsNonRoot"];
+    let set_to_false = violating_container_names(pod, |context| context["runAsNonRoot"] == false);
+    if let Some(offenders) = describe_offenders(*pod_value == false, &set_to_false) {
+        return report_violation(
+            REASON,
+            format!("{offenders} must not set securityContext.runAsNonRoot=false"),
+        );
     }
-    if *of_pod == true {
+    if *pod_value == true {
         return None;
     }
-    let silent = containers_with(pod, |context| context["runAsNonRoot"].is_null());
-    let by = setters(false, &silent)?;
-    violation(REASON, format!("pod or {by} must set securityContext.runAsNonRoot=true"))
+    let not_set = violating_container_names(pod, |context| context["runAsNonRoot"].is_null());
+    let offenders = describe_offenders(false, &not_set)?;
+    report_violation(
+        REASON,
+        format!("pod or {offenders} must set securityContext.runAsNonRoot=true"),
+    )
 }
 
-pub(super) fn run_as_user(version: Version, pod: &Value) -> Option<Violation> {
-    if !version.since(23) || has_own_users(version, pod) {
+pub(super) fn check_run_as_user(version: Version, pod: &Value) -> Option<Violation> {
+    if !version.is_at_least(23) || has_user_namespace(version, pod) {
         return None;
     }
-    let bad = |context: &Value| context["runAsUser"] == 0;
-    let names = containers_with(pod, bad);
-    let by = setters(bad(&pod["spec"]["securityContext"]), &names)?;
-    violation("runAsUser=0", format!("{by} must not set runAsUser=0"))
+    let runs_as_root = |context: &Value| context["runAsUser"] == 0;
+    let names = violating_container_names(pod, runs_as_root);
+    let offenders = describe_offenders(runs_as_root(&pod["spec"]["securityContext"]), &names)?;
+    report_violation("runAsUser=0", format!("{offenders} must not set runAsUser=0"))
 }
 
-pub(super) fn seccomp(version: Version, pod: &Value) -> Option<Violation> {
-    if !version.since(19) {
-        return baseline::seccomp(version, pod);
+pub(super) fn check_seccomp_profile(version: Version, pod: &Value) -> Option<Violation> {
+    if !version.is_at_least(19) {
+        return baseline::check_seccomp_profile(version, pod);
     }
-    if is_windows(version, pod) {
+    if is_exempt_windows_pod(version, pod) {
         return None;
     }
-    if let Some(bad) = baseline::seccomp(version, pod) {
-        return Some(bad);
+    if let Some(baseline_violation) = baseline::check_seccomp_profile(version, pod) {
+        return Some(baseline_violation);
     }
     if !pod["spec"]["securityContext"]["seccompProfile"].is_null() {
         return None;
     }
-    let names = containers_with(pod, |context| context["seccompProfile"].is_null());
-    let by = setters(false, &names)?;
+    let names = violating_container_names(pod, |context| context["seccompProfile"].is_null());
+    let offenders = describe_offenders(false, &names)?;
     let detail = format!(
-        "pod or {by} must set securityContext.seccompProfile.type to \"RuntimeDefault\" or \"Localhost\""
+        "pod or {offenders} must set securityContext.seccompProfile.type to \"RuntimeDefault\" or \"Localhost\""
     );
-    violation("seccompProfile", detail)
+    report_violation("seccompProfile", detail)
 }

@@ -6,55 +6,63 @@ use crate::pod_security::{Version, Violation};
 use crate::untyped::{items, text};
 
 /// Init containers, containers and ephemeral containers.
-pub(super) fn containers(pod: &Value) -> impl Iterator<Item = &Value> {
+pub(super) fn all_containers(pod: &Value) -> impl Iterator<Item = &Value> {
     let lists = ["initContainers", "containers", "ephemeralContainers"];
     lists.into_iter().flat_map(|key| items(&pod["spec"][key]))
 }
 
-/// The names of the containers whose security context is `bad`.
-pub(super) fn containers_with<'a>(
+/// The names of the containers whose security context is `violates`.
+pub(super) fn violating_container_names<'a>(
     pod: &'a Value,
-    mut bad: impl FnMut(&'a Value) -> bool,
+    mut violates: impl FnMut(&'a Value) -> bool,
 ) -> Vec<&'a str> {
-    containers(pod)
-        .filter(|container| bad(&container["securityContext"]))
+    all_containers(pod)
+        .filter(|container| violates(&container["securityContext"]))
         .map(|container| text(&container["name"]))
         .collect()
 }
 
-pub(super) fn quoted<'a>(names: impl IntoIterator<Item = &'a str>) -> String {
+pub(super) fn quote_and_join<'a>(names: impl IntoIterator<Item = &'a str>) -> String {
     format!("\"{}\"", names.into_iter().collect::<Vec<_>>().join("\", \""))
 }
 
-pub(super) fn plural(one: &'static str, many: &'static str, count: usize) -> &'static str {
-    if count == 1 { one } else { many }
+pub(super) fn singular_or_plural(
+    singular: &'static str,
+    plural: &'static str,
+    count: usize,
+) -> &'static str {
+    if count == 1 { singular } else { plural }
 }
 
 /// `container "a"` or `containers "a", "b"`.
-pub(super) fn named(names: &[&str]) -> String {
-    format!("{} {}", plural("container", "containers", names.len()), quoted(names.iter().copied()))
+pub(super) fn format_container_names(names: &[&str]) -> String {
+    format!(
+        "{} {}",
+        singular_or_plural("container", "containers", names.len()),
+        quote_and_join(names.iter().copied())
+    )
 }
 
 /// `pod and container "a"`; `None` if neither the pod nor a container is at
 /// fault.
-pub(super) fn setters(by_pod: bool, names: &[&str]) -> Option<String> {
-    let containers = (!names.is_empty()).then(|| named(names));
-    match (by_pod, containers) {
+pub(super) fn describe_offenders(pod_violates: bool, container_names: &[&str]) -> Option<String> {
+    let containers = (!container_names.is_empty()).then(|| format_container_names(container_names));
+    match (pod_violates, containers) {
         (true, Some(containers)) => Some(format!("pod and {containers}")),
         (true, None) => Some("pod".to_owned()),
         (false, containers) => containers,
     }
 }
 
-pub(super) fn violation(reason: &'static str, detail: String) -> Option<Violation> {
+pub(super) fn report_violation(reason: &'static str, detail: String) -> Option<Violation> {
     Some(Violation { reason, detail })
 }
 
-pub(super) fn is_windows(version: Version, pod: &Value) -> bool {
-    version.since(25) && pod["spec"]["os"]["name"] == "windows"
+pub(super) fn is_exempt_windows_pod(version: Version, pod: &Value) -> bool {
+    version.is_at_least(25) && pod["spec"]["os"]["name"] == "windows"
 }
 
 /// Whether the pod has a user namespace, in which root has no rights on the host.
-pub(super) fn has_own_users(version: Version, pod: &Value) -> bool {
-    version.since(35) && pod["spec"]["hostUsers"] == false
+pub(super) fn has_user_namespace(version: Version, pod: &Value) -> bool {
+    version.is_at_least(35) && pod["spec"]["hostUsers"] == false
 }

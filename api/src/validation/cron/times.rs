@@ -14,7 +14,7 @@ use jiff::tz::{AmbiguousOffset, TimeZone};
 use super::{Calendar, Schedule};
 
 /// Years without a time after which a schedule counts as impossible (February 30).
-const LONGEST_GAP_YEARS: i16 = 5;
+const MAX_SEARCH_YEARS: i16 = 5;
 
 /// The hours of a schedule for every hour.
 const EVERY_HOUR: u64 = (1 << 24) - 1;
@@ -36,15 +36,18 @@ impl<'a> Times<'a> {
         let after = after.max(self.since);
         match self.schedule {
             Schedule::Every(period) => {
-                let passed = (after.as_second() - self.since.as_second()) / period;
-                Box::new((passed + 1..).map_while(move |nth| self.nth(nth, *period)))
+                let elapsed_periods = (after.as_second() - self.since.as_second()) / period;
+                Box::new(
+                    (elapsed_periods + 1..)
+                        .map_while(move |nth| self.end_of_nth_period(nth, *period)),
+                )
             }
             Schedule::Calendar(calendar) => {
-                let first = after.to_zoned(self.zone.clone()).date();
-                let last_year = first.year().saturating_add(LONGEST_GAP_YEARS);
-                let dates = successors(Some(first), |date| date.tomorrow().ok());
+                let first_date = after.to_zoned(self.zone.clone()).date();
+                let last_year = first_date.year().saturating_add(MAX_SEARCH_YEARS);
+                let dates = successors(Some(first_date), |date| date.tomorrow().ok());
                 let dates = dates.take_while(move |date| date.year() <= last_year);
-                let times = dates.flat_map(move |date| calendar.times_on(date, self.zone));
+                let times = dates.flat_map(move |date| calendar.run_times_on(date, self.zone));
                 Box::new(times.filter(move |time| *time > after))
             }
         }
@@ -57,15 +60,15 @@ impl<'a> Times<'a> {
         }
         match self.schedule {
             Schedule::Every(period) => {
-                let passed = (until.as_second() - self.since.as_second()) / period;
-                self.nth(passed, *period).filter(|_| passed > 0)
+                let elapsed_periods = (until.as_second() - self.since.as_second()) / period;
+                self.end_of_nth_period(elapsed_periods, *period).filter(|_| elapsed_periods > 0)
             }
             Schedule::Calendar(calendar) => {
-                let date = |at: Timestamp| at.to_zoned(self.zone.clone()).date();
-                let first = date(self.since);
-                successors(Some(date(until)), |date| date.yesterday().ok())
-                    .take_while(|date| *date >= first)
-                    .flat_map(|date| calendar.times_on(date, self.zone).into_iter().rev())
+                let local_date = |time: Timestamp| time.to_zoned(self.zone.clone()).date();
+                let first_date = local_date(self.since);
+                successors(Some(local_date(until)), |date| date.yesterday().ok())
+                    .take_while(|date| *date >= first_date)
+                    .flat_map(|date| calendar.run_times_on(date, self.zone).into_iter().rev())
                     .find(|time| *time <= until)
                     .filter(|time| *time > self.since)
             }
@@ -73,7 +76,7 @@ impl<'a> Times<'a> {
     }
 
     /// The end of the nth period since the beginning.
-    fn nth(self, nth: i64, period: i64) -> Option<Timestamp> {
+    fn end_of_nth_period(self, nth: i64, period: i64) -> Option<Timestamp> {
         let second = self.since.as_second().checked_add(nth.checked_mul(period)?)?;
         Timestamp::from_second(second).ok()
     }
@@ -81,19 +84,19 @@ impl<'a> Times<'a> {
 
 impl Calendar {
     /// The times of one date, the earliest first.
-    fn times_on(&self, date: Date, zone: &TimeZone) -> Vec<Timestamp> {
+    fn run_times_on(&self, date: Date, zone: &TimeZone) -> Vec<Timestamp> {
         if !self.day_matches(date) {
             return Vec::new();
         }
         let mut times = Vec::new();
-        for minute in self.minutes_of_day() {
-            let wall = zone.to_ambiguous_timestamp(DateTime::from_parts(date, minute));
-            match wall.offset() {
+        for minute in self.matching_times_of_day() {
+            let local_time = zone.to_ambiguous_timestamp(DateTime::from_parts(date, minute));
+            match local_time.offset() {
                 AmbiguousOffset::Gap { .. } if self.hours == EVERY_HOUR => {}
                 AmbiguousOffset::Fold { .. } if self.hours == EVERY_HOUR => {
-                    times.extend([wall.earlier(), wall.later()].into_iter().flatten());
+                    times.extend([local_time.earlier(), local_time.later()].into_iter().flatten());
                 }
-                _ => times.extend(wall.compatible()),
+                _ => times.extend(local_time.compatible()),
             }
         }
         times.sort_unstable();
@@ -102,17 +105,19 @@ impl Calendar {
     }
 
     fn day_matches(&self, date: Date) -> bool {
-        let has = |set: u64, value: i8| set & (1 << value) != 0;
-        let day = has(self.days, date.day());
-        let weekday = has(self.weekdays, date.weekday().to_sunday_zero_offset());
-        let either = if self.any_day || self.any_weekday { day && weekday } else { day || weekday };
-        has(self.months, date.month()) && either
+        let contains = |set: u64, value: i8| set & (1 << value) != 0;
+        let day = contains(self.days, date.day());
+        let weekday = contains(self.weekdays, date.weekday().to_sunday_zero_offset());
+        // If both day fields are restricted, cron runs on the days that match either field.
+        let matches_day_fields =
+            if self.any_day || self.any_weekday { day && weekday } else { day || weekday };
+        contains(self.months, date.month()) && matches_day_fields
     }
 
-    fn minutes_of_day(&self) -> impl Iterator<Item = Time> + '_ {
-        let members = |set: u64, count: i8| (0..count).filter(move |bit| set & (1 << bit) != 0);
-        members(self.hours, 24).flat_map(move |hour| {
-            members(self.minutes, 60).map(move |minute| Time::constant(hour, minute, 0, 0))
+    fn matching_times_of_day(&self) -> impl Iterator<Item = Time> + '_ {
+        let values_in = |set: u64, count: i8| (0..count).filter(move |bit| set & (1 << bit) != 0);
+        values_in(self.hours, 24).flat_map(move |hour| {
+            values_in(self.minutes, 60).map(move |minute| Time::constant(hour, minute, 0, 0))
         })
     }
 }
@@ -125,7 +130,7 @@ mod tests {
     use crate::validation::cron::time_zone;
 
     /// The first times after a moment, as wall-clock times with their offset.
-    fn times(schedule: &str, after: &str, count: usize) -> Vec<String> {
+    fn formatted_run_times(schedule: &str, after: &str, count: usize) -> Vec<String> {
         let schedule = Schedule::parse(schedule).unwrap();
         let (time, zone) = after.trim_end_matches(']').split_once('[').unwrap();
         let after = time_zone(zone).unwrap().to_zoned(time.parse().unwrap()).unwrap();
@@ -133,8 +138,9 @@ mod tests {
         let since = after.timestamp();
         let times = Times { schedule: &schedule, zone, since };
         let times: Vec<Timestamp> = times.after(since).take(count).collect();
-        let shown = |at: &Timestamp| at.to_zoned(zone.clone()).strftime("%d %H:%M%:z").to_string();
-        times.iter().map(shown).collect()
+        let format_time =
+            |time: &Timestamp| time.to_zoned(zone.clone()).strftime("%d %H:%M%:z").to_string();
+        times.iter().map(format_time).collect()
     }
 
     #[test]
@@ -174,7 +180,7 @@ mod tests {
 
     #[test]
     fn impossible_days_never_come() {
-        assert!(times("0 0 30 2 *", "2026-01-31T10:07:30[UTC]", 1).is_empty());
+        assert!(formatted_run_times("0 0 30 2 *", "2026-01-31T10:07:30[UTC]", 1).is_empty());
     }
 
     #[test]
@@ -218,12 +224,16 @@ mod tests {
             ),
         ];
         for (name, schedule, after, expected) in cases {
-            assert_eq!(times(schedule, after, expected.len()), expected, "{name}: {schedule}");
+            assert_eq!(
+                formatted_run_times(schedule, after, expected.len()),
+                expected,
+                "{name}: {schedule}"
+            );
         }
     }
 
     #[test]
-    fn the_last_time_is_the_one_that_the_next_ones_lead_to() {
+    fn last_agrees_with_iterating_forwards() {
         let zone = time_zone("Europe/Berlin").unwrap();
         let since = "2026-03-27T12:00:00Z".parse().unwrap();
         let until = "2026-03-30T01:10:00Z".parse().unwrap();

@@ -78,7 +78,7 @@ stringData: {password: swordfish}
 "#;
 
 /// One of most other kinds.
-const REST: &str = r#"
+const OTHER_MANIFESTS: &str = r#"
 apiVersion: v1
 kind: Namespace
 metadata: {name: shop}
@@ -229,7 +229,7 @@ status: {capacity: {cpu: "4", memory: 8Gi, pods: "110"}}
 "#;
 
 /// The kind's entry and the object as it would be stored.
-fn admit(mut object: Value) -> (&'static Resource, Value) {
+fn prepare_for_storage(mut object: Value) -> (&'static Resource, Value) {
     let version = object["apiVersion"].as_str().unwrap();
     let (group, version) = version.split_once('/').unwrap_or(("", version));
     let resource = catalogue::find_kind(group, version, object["kind"].as_str().unwrap()).unwrap();
@@ -246,7 +246,7 @@ fn admit(mut object: Value) -> (&'static Resource, Value) {
     (resource, object)
 }
 
-fn documents(text: &str) -> Vec<Value> {
+fn parse_yaml_documents(text: &str) -> Vec<Value> {
     use serde::Deserialize;
     serde_yaml::Deserializer::from_str(text)
         .map(|document| Value::deserialize(document).unwrap())
@@ -254,37 +254,38 @@ fn documents(text: &str) -> Vec<Value> {
 }
 
 #[test]
-fn what_people_write_is_accepted_and_stable() {
-    let manifests = documents(GUESTBOOK).into_iter().chain(documents(REST));
+fn typical_manifests_are_valid_and_unchanged_by_updates() {
+    let manifests =
+        parse_yaml_documents(GUESTBOOK).into_iter().chain(parse_yaml_documents(OTHER_MANIFESTS));
     for manifest in manifests {
-        let (resource, object) = admit(manifest);
-        let what = format!("{} {}", resource.kind, object["metadata"]["name"]);
-        assert_eq!(resource.behaviour.validate_create(&object), [], "{what}");
+        let (resource, object) = prepare_for_storage(manifest);
+        let description = format!("{} {}", resource.kind, object["metadata"]["name"]);
+        assert_eq!(resource.behaviour.validate_create(&object), [], "{description}");
 
         // Writing an object back as it was read changes and breaks nothing.
-        let mut same = object.clone();
-        resource.behaviour.default(&mut same);
-        resource.behaviour.prepare_update(&mut same, &object, Part::Main);
-        assert_eq!(same, object, "{what} written back");
+        let mut updated = object.clone();
+        resource.behaviour.default(&mut updated);
+        resource.behaviour.prepare_update(&mut updated, &object, Part::Main);
+        assert_eq!(updated, object, "{description} written back");
         for part in [Part::Main, Part::Status] {
-            let errors = resource.behaviour.validate_update(&same, &object, part);
-            assert_eq!(errors, [], "{what} {part:?}");
+            let errors = resource.behaviour.validate_update(&updated, &object, part);
+            assert_eq!(errors, [], "{description} {part:?}");
         }
     }
 }
 
 #[test]
-fn a_broken_deployment_hears_of_every_offence() {
-    let mut manifest = documents(GUESTBOOK).swap_remove(2);
+fn every_error_of_an_invalid_deployment_is_reported() {
+    let mut manifest = parse_yaml_documents(GUESTBOOK).swap_remove(2);
     manifest["metadata"]["name"] = json!("Flask_App");
     manifest["spec"]["replicas"] = json!(-1);
     let pod = &mut manifest["spec"]["template"]["spec"];
     pod["containers"][0]["image"] = json!("");
     pod["containers"][0]["volumeMounts"][0]["name"] = json!("conf");
     pod["containers"][0]["ports"][0]["containerPort"] = json!(70000);
-    let (resource, object) = admit(manifest);
-    let found = resource.behaviour.validate_create(&object);
-    let fields: Vec<&str> = found.iter().map(|error: &FieldError| error.field.as_str()).collect();
+    let (resource, object) = prepare_for_storage(manifest);
+    let errors = resource.behaviour.validate_create(&object);
+    let fields: Vec<&str> = errors.iter().map(|error: &FieldError| error.field.as_str()).collect();
     assert_eq!(
         fields,
         [
@@ -313,10 +314,10 @@ fn every_stored_kind_checks_names() {
             object["metadata"]["namespace"].take();
         }
         resource.behaviour.default(&mut object);
-        let found = resource.behaviour.validate_create(&object);
+        let errors = resource.behaviour.validate_create(&object);
         assert!(
-            found.iter().any(|error| error.field == "metadata.name"),
-            "{} accepts the name a/b: {found:?}",
+            errors.iter().any(|error| error.field == "metadata.name"),
+            "{} accepts the name a/b: {errors:?}",
             resource.kind
         );
     }

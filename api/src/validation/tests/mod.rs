@@ -6,30 +6,36 @@ mod manifests;
 /// ones takes minutes for a body of three megabytes; a set takes none.
 #[test]
 fn validation_is_not_quadratic() {
-    fn files(directory: &std::path::Path, found: &mut Vec<std::path::PathBuf>) {
+    fn collect_source_files(
+        directory: &std::path::Path,
+        source_files: &mut Vec<std::path::PathBuf>,
+    ) {
         for entry in std::fs::read_dir(directory).unwrap() {
             let path = entry.unwrap().path();
             match path.is_dir() {
-                true if !path.ends_with("tests") => files(&path, found),
+                true if !path.ends_with("tests") => collect_source_files(&path, source_files),
                 false if path.ends_with("tests.rs") => {}
-                false => found.push(path),
+                false => source_files.push(path),
                 true => {}
             }
         }
     }
-    let mut found = Vec::new();
+    let mut source_files = Vec::new();
     for directory in ["kinds", "validation"] {
-        files(
+        collect_source_files(
             &std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("src").join(directory),
-            &mut found,
+            &mut source_files,
         );
     }
-    assert!(found.len() > 30);
-    for path in found {
+    assert!(source_files.len() > 30);
+    for path in source_files {
         for (line, text) in std::fs::read_to_string(&path).unwrap().lines().enumerate() {
-            let bare = ["[..index]", "[..at]", "[..nth]", "seen.contains("];
-            let at = format!("{}:{}", path.display(), line + 1);
-            assert!(!bare.iter().any(|form| text.contains(form)), "{at}: use a HashSet: {text}");
+            let quadratic_patterns = ["[..index]", "[..at]", "[..nth]", "seen.contains("];
+            let location = format!("{}:{}", path.display(), line + 1);
+            assert!(
+                !quadratic_patterns.iter().any(|pattern| text.contains(pattern)),
+                "{location}: use a HashSet: {text}"
+            );
         }
     }
 }

@@ -10,27 +10,27 @@
 use serde_json::{Value, json};
 
 /// The label that no pod has.
-const LABEL: &str = "pdb.kubernetes.io/deprecated-v1beta1-empty-selector-match";
+const UNUSED_LABEL: &str = "pdb.kubernetes.io/deprecated-v1beta1-empty-selector-match";
 
 /// Rewrites a v1beta1 budget into a v1 one.
 pub(crate) fn to_v1(budget: &mut Value) {
-    exchange(budget, "DoesNotExist", "Exists");
+    convert_empty_selector(budget, "DoesNotExist", "Exists");
 }
 
 /// Rewrites a v1 budget into a v1beta1 one.
 pub(crate) fn from_v1(budget: &mut Value) {
-    exchange(budget, "Exists", "DoesNotExist");
+    convert_empty_selector(budget, "Exists", "DoesNotExist");
 }
 
-/// Replaces the selector by label with the operator `emptied` by an empty one, and an
-/// empty one by the selector by label with the operator `written`.
-fn exchange(budget: &mut Value, emptied: &str, written: &str) {
+/// Replaces the selector by label with the operator `operator_to_clear` by an empty one, and an
+/// empty one by the selector by label with the operator `operator_for_empty`.
+fn convert_empty_selector(budget: &mut Value, operator_to_clear: &str, operator_for_empty: &str) {
     let Some(selector) = budget.pointer_mut("/spec/selector") else { return };
-    let by_label =
-        |operator: &str| json!({"matchExpressions": [{"key": LABEL, "operator": operator}]});
+    let unused_label_selector =
+        |operator: &str| json!({"matchExpressions": [{"key": UNUSED_LABEL, "operator": operator}]});
     if selector.as_object().is_some_and(serde_json::Map::is_empty) {
-        *selector = by_label(written);
-    } else if *selector == by_label(emptied) {
+        *selector = unused_label_selector(operator_for_empty);
+    } else if *selector == unused_label_selector(operator_to_clear) {
         *selector = json!({});
     }
 }
@@ -41,8 +41,8 @@ mod tests {
 
     #[test]
     fn an_empty_selector_keeps_its_meaning() {
-        let none = json!({"matchExpressions": [{"key": LABEL, "operator": "Exists"}]});
-        let all = json!({"matchExpressions": [{"key": LABEL, "operator": "DoesNotExist"}]});
+        let none = json!({"matchExpressions": [{"key": UNUSED_LABEL, "operator": "Exists"}]});
+        let all = json!({"matchExpressions": [{"key": UNUSED_LABEL, "operator": "DoesNotExist"}]});
         for (old, new) in [(json!({}), none), (all, json!({}))] {
             let mut budget = json!({"spec": {"selector": old}});
             to_v1(&mut budget);

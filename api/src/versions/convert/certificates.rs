@@ -3,17 +3,17 @@
 
 use serde_json::{Value, json};
 
-use super::items;
+use super::objects_in_list_mut;
 use crate::field::FieldError;
 
 /// Default signer.
-const UNNAMED_SIGNER: &str = "kubernetes.io/legacy-unknown";
+const LEGACY_DEFAULT_SIGNER: &str = "kubernetes.io/legacy-unknown";
 
 /// Sets the defaults of v1beta1.
 pub(crate) fn to_v1(request: &mut Value) {
     if let Some(spec) = request.get_mut("spec").and_then(Value::as_object_mut) {
         let defaults = [
-            ("signerName", json!(UNNAMED_SIGNER)),
+            ("signerName", json!(LEGACY_DEFAULT_SIGNER)),
             ("usages", json!(["digital signature", "key encipherment"])),
         ];
         for (field, default) in defaults {
@@ -23,14 +23,14 @@ pub(crate) fn to_v1(request: &mut Value) {
             }
         }
     }
-    for condition in items(request, "/status/conditions") {
+    for condition in objects_in_list_mut(request, "/status/conditions") {
         condition.entry("status").or_insert_with(|| json!("True"));
     }
 }
 
 /// Only v1beta1 accepts its default signer.
-pub(crate) fn allows(error: &FieldError) -> bool {
-    error.field == "spec.signerName" && error.value == UNNAMED_SIGNER
+pub(crate) fn is_allowed_in_v1beta1(error: &FieldError) -> bool {
+    error.field == "spec.signerName" && error.value == LEGACY_DEFAULT_SIGNER
 }
 
 #[cfg(test)]
@@ -43,7 +43,7 @@ mod tests {
             "status": {"conditions": [{"type": "Approved"}]}});
         to_v1(&mut request);
         let expected = json!({
-            "spec": {"request": "x", "usages": ["any"], "signerName": UNNAMED_SIGNER},
+            "spec": {"request": "x", "usages": ["any"], "signerName": LEGACY_DEFAULT_SIGNER},
             "status": {"conditions": [{"type": "Approved", "status": "True"}]},
         });
         assert_eq!(request, expected);

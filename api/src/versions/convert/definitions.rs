@@ -7,7 +7,7 @@ use crate::field::FieldError;
 use crate::untyped::Place as _;
 
 /// Fields that v1 has in each version.
-const SHARED: [(&str, &str); 3] = [
+const SHARED_FIELDS: [(&str, &str); 3] = [
     ("validation", "schema"),
     ("subresources", "subresources"),
     ("additionalPrinterColumns", "additionalPrinterColumns"),
@@ -16,36 +16,39 @@ const SHARED: [(&str, &str); 3] = [
 pub(crate) fn to_v1(definition: &mut Value) {
     let Some(spec) = definition.get_mut("spec").and_then(Value::as_object_mut) else { return };
     let is_set = |value: Option<&Value>| value.is_some_and(|value| !value.is_null());
-    let first = spec.remove("version").filter(|name| name.is_string());
-    if let (Some(name), None) = (first, spec.get("versions").and_then(Value::as_array)) {
+    let single_version = spec.remove("version").filter(|name| name.is_string());
+    if let (Some(name), None) = (single_version, spec.get("versions").and_then(Value::as_array)) {
         let versions = json!([{"name": name, "served": true, "storage": true}]);
         spec.insert("versions".into(), versions);
     }
     if !is_set(spec.get("scope")) {
         spec.insert("scope".into(), json!("Namespaced"));
     }
-    match spec.get("preserveUnknownFields") {
-        Some(Value::Bool(false)) => _ = spec.remove("preserveUnknownFields"),
-        _ => _ = spec.insert("preserveUnknownFields".into(), json!(true)),
+    // `preserveUnknownFields` defaults to true in v1beta1, and to false in v1.
+    if matches!(spec.get("preserveUnknownFields"), Some(Value::Bool(false))) {
+        spec.remove("preserveUnknownFields");
+    } else {
+        spec.insert("preserveUnknownFields".into(), json!(true));
     }
-    for (old, new) in SHARED {
+    for (old, new) in SHARED_FIELDS {
         let Some(shared) = spec.remove(old).filter(|shared| !shared.is_null()) else { continue };
-        for version in versions(spec) {
+        for version in versions_mut(spec) {
             if !is_set(version.get(new)) {
                 version.insert(new.into(), shared.clone());
             }
         }
     }
-    for version in versions(spec) {
-        rename_columns(version, "JSONPath", "jsonPath");
+    for version in versions_mut(spec) {
+        rename_field_in_columns(version, "JSONPath", "jsonPath");
     }
     let Some(Value::Object(conversion)) = spec.get_mut("conversion") else { return };
     let config = conversion.remove("webhookClientConfig").filter(|config| !config.is_null());
-    let reviewed = conversion.remove("conversionReviewVersions");
+    let review_versions = conversion.remove("conversionReviewVersions");
     let by_webhook = conversion.get("strategy") == Some(&json!("Webhook"));
-    if by_webhook || config.is_some() || reviewed.is_some() {
-        let reviewed = reviewed.filter(Value::is_array).unwrap_or_else(|| json!(["v1beta1"]));
-        let mut webhook = json!({"conversionReviewVersions": reviewed});
+    if by_webhook || config.is_some() || review_versions.is_some() {
+        let review_versions =
+            review_versions.filter(Value::is_array).unwrap_or_else(|| json!(["v1beta1"]));
+        let mut webhook = json!({"conversionReviewVersions": review_versions});
         if let Some(config) = config {
             webhook.put(&["clientConfig"], config);
         }
@@ -56,20 +59,21 @@ pub(crate) fn to_v1(definition: &mut Value) {
 pub(crate) fn from_v1(definition: &mut Value) {
     let Some(spec) = definition.get_mut("spec").and_then(Value::as_object_mut) else { return };
     spec.entry("preserveUnknownFields").or_insert(json!(false));
-    for version in versions(spec) {
-        rename_columns(version, "jsonPath", "JSONPath");
+    for version in versions_mut(spec) {
+        rename_field_in_columns(version, "jsonPath", "JSONPath");
     }
-    for (old, new) in SHARED {
+    for (old, new) in SHARED_FIELDS {
         let values: Vec<Option<Value>> =
-            versions(spec).map(|version| version.get(new).cloned()).collect();
-        let [Some(first), rest @ ..] = values.as_slice() else { continue };
-        if rest.iter().all(|value| value.as_ref() == Some(first)) {
-            versions(spec).for_each(|version| _ = version.remove(new));
+            versions_mut(spec).map(|version| version.get(new).cloned()).collect();
+        let [Some(first), others @ ..] = values.as_slice() else { continue };
+        if others.iter().all(|value| value.as_ref() == Some(first)) {
+            versions_mut(spec).for_each(|version| _ = version.remove(new));
             spec.insert(old.into(), first.clone());
         }
     }
-    let first = versions(spec).next().and_then(|version| version.get("name")).cloned();
-    if let Some(name) = first {
+    let first_version_name =
+        versions_mut(spec).next().and_then(|version| version.get("name")).cloned();
+    if let Some(name) = first_version_name {
         spec.insert("version".into(), name);
     }
     let Some(Value::Object(conversion)) = spec.get_mut("conversion") else { return };
@@ -85,16 +89,16 @@ pub(crate) fn from_v1(definition: &mut Value) {
 }
 
 /// v1beta1 allowed unknown fields in all objects.
-pub(crate) fn allows(error: &FieldError) -> bool {
+pub(crate) fn is_allowed_in_v1beta1(error: &FieldError) -> bool {
     error.field == "spec.preserveUnknownFields"
 }
 
-fn versions(spec: &mut Map<String, Value>) -> impl Iterator<Item = &mut Map<String, Value>> {
+fn versions_mut(spec: &mut Map<String, Value>) -> impl Iterator<Item = &mut Map<String, Value>> {
     let versions = spec.get_mut("versions").and_then(Value::as_array_mut);
     versions.into_iter().flatten().filter_map(Value::as_object_mut)
 }
 
-fn rename_columns(version: &mut Map<String, Value>, from: &str, to: &str) {
+fn rename_field_in_columns(version: &mut Map<String, Value>, from: &str, to: &str) {
     let columns = version.get_mut("additionalPrinterColumns").and_then(Value::as_array_mut);
     for column in columns.into_iter().flatten().filter_map(Value::as_object_mut) {
         if let Some(path) = column.remove(from) {
@@ -108,7 +112,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_versions_share_moves() {
+    fn shared_fields_move_between_spec_and_versions() {
         let old = json!({"spec": {
             "group": "a.example", "version": "v1", "scope": "Namespaced", "preserveUnknownFields": true,
             "names": {"plural": "widgets", "kind": "Widget"},

@@ -11,24 +11,25 @@
 
 use serde_json::{Map, Value, json};
 
-use super::items;
+use super::objects_in_list_mut;
 
 /// JSON pointers to the requests of a claim and of a claim template.
-const REQUESTS: &[&str] = &["/spec/devices/requests", "/spec/spec/devices/requests"];
+const REQUEST_POINTERS: &[&str] = &["/spec/devices/requests", "/spec/spec/devices/requests"];
 
 /// Fields of a request that are the same in both forms.
-const COMMON: &[&str] = &["name", "firstAvailable"];
+const COMMON_REQUEST_FIELDS: &[&str] = &["name", "firstAvailable"];
 
 /// Rewrites a v1beta1 claim, or a template of one, into that of v1.
 pub(crate) fn claim_to_v1(claim: &mut Value) {
-    for pointer in REQUESTS {
-        for request in items(claim, pointer) {
-            let (common, own): (Map<_, _>, Map<_, _>) = std::mem::take(request)
-                .into_iter()
-                .partition(|(field, _)| COMMON.contains(&field.as_str()) || field == "exactly");
+    for pointer in REQUEST_POINTERS {
+        for request in objects_in_list_mut(claim, pointer) {
+            let (common, exactly_fields): (Map<_, _>, Map<_, _>) =
+                std::mem::take(request).into_iter().partition(|(field, _)| {
+                    COMMON_REQUEST_FIELDS.contains(&field.as_str()) || field == "exactly"
+                });
             *request = common;
-            if !own.is_empty() {
-                request.entry("exactly").or_insert_with(|| own.into());
+            if !exactly_fields.is_empty() {
+                request.entry("exactly").or_insert_with(|| exactly_fields.into());
             }
         }
     }
@@ -36,8 +37,8 @@ pub(crate) fn claim_to_v1(claim: &mut Value) {
 
 /// Rewrites a v1 claim, or a template of one, into that of v1beta1.
 pub(crate) fn claim_from_v1(claim: &mut Value) {
-    for pointer in REQUESTS {
-        for request in items(claim, pointer) {
+    for pointer in REQUEST_POINTERS {
+        for request in objects_in_list_mut(claim, pointer) {
             if let Some(Value::Object(exactly)) = request.remove("exactly") {
                 request.extend(exactly);
             }
@@ -47,7 +48,7 @@ pub(crate) fn claim_from_v1(claim: &mut Value) {
 
 /// Rewrites a v1beta1 slice into a v1 one.
 pub(crate) fn slice_to_v1(slice: &mut Value) {
-    for device in items(slice, "/spec/devices") {
+    for device in objects_in_list_mut(slice, "/spec/devices") {
         if let Some(Value::Object(basic)) = device.remove("basic") {
             device.extend(basic);
         }
@@ -56,7 +57,7 @@ pub(crate) fn slice_to_v1(slice: &mut Value) {
 
 /// Rewrites a v1 slice into a v1beta1 one.
 pub(crate) fn slice_from_v1(slice: &mut Value) {
-    for device in items(slice, "/spec/devices") {
+    for device in objects_in_list_mut(slice, "/spec/devices") {
         let name = device.remove("name");
         let basic = std::mem::take(device);
         device.extend(name.map(|name| ("name".to_owned(), name)));
@@ -85,7 +86,7 @@ pub(crate) fn alpha_slice_from_v1(slice: &mut Value) {
 }
 
 fn for_each_capacity(slice: &mut Value, change: impl Fn(&mut Value)) {
-    for device in items(slice, "/spec/devices") {
+    for device in objects_in_list_mut(slice, "/spec/devices") {
         let capacity = device.get_mut("capacity").and_then(Value::as_object_mut);
         capacity.into_iter().flat_map(|capacity| capacity.values_mut()).for_each(&change);
     }
@@ -123,9 +124,9 @@ mod tests {
         let alpha = device(json!({"name": "d", "basic": {"capacity": {"memory": "1Gi"}}}));
         let new = device(json!({"name": "d", "capacity": {"memory": {"value": "1Gi"}}}));
         type Convert = fn(&mut Value);
-        let ways: [(Value, Convert, Convert); 2] =
+        let conversions: [(Value, Convert, Convert); 2] =
             [(beta, slice_to_v1, slice_from_v1), (alpha, alpha_slice_to_v1, alpha_slice_from_v1)];
-        for (old, to_v1, from_v1) in ways {
+        for (old, to_v1, from_v1) in conversions {
             let mut slice = old.clone();
             to_v1(&mut slice);
             assert_eq!(slice, new);

@@ -2,10 +2,10 @@
 
 use serde_json::Value;
 
-use super::rename;
+use super::rename_field;
 
 /// Field names in `events.k8s.io/v1` and in the core group.
-const NAMES: &[(&str, &str)] = &[
+const RENAMED_FIELDS: &[(&str, &str)] = &[
     ("regarding", "involvedObject"),
     ("note", "message"),
     ("reportingController", "reportingComponent"),
@@ -18,8 +18,8 @@ const NAMES: &[(&str, &str)] = &[
 /// Rewrites an `events.k8s.io/v1` event into a core one.
 pub(crate) fn to_core(event: &mut Value) {
     let Value::Object(map) = event else { return };
-    for (new, core) in NAMES {
-        rename(map, new, core);
+    for (new, core) in RENAMED_FIELDS {
+        rename_field(map, new, core);
     }
 }
 
@@ -35,8 +35,8 @@ pub(crate) fn beta_to_core(event: &mut Value) {
 /// Rewrites a core event into an `events.k8s.io/v1` one.
 pub(crate) fn from_core(event: &mut Value) {
     let Value::Object(map) = event else { return };
-    for (new, core) in NAMES {
-        rename(map, core, new);
+    for (new, core) in RENAMED_FIELDS {
+        rename_field(map, core, new);
     }
 }
 
@@ -47,7 +47,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn both_ways() {
+    fn converts_in_both_directions() {
         let new = json!({"regarding": {"kind": "Pod"}, "note": "hello", "reason": "R", "deprecatedCount": 2});
         let core = json!({"involvedObject": {"kind": "Pod"}, "message": "hello", "reason": "R", "count": 2});
         let mut event = new.clone();

@@ -8,39 +8,39 @@
 
 use serde_json::{Value, json};
 
-use super::metrics::{self, Number};
-use super::{annotate, part, remove_annotation, rename};
+use super::metrics::{self, TargetOrCurrent};
+use super::{ensure_object_field, remove_annotation, rename_field, set_annotation};
 use crate::field::FieldError;
 use crate::meta::annotation;
 use crate::untyped::Place as _;
 
 /// A field that an old version keeps in an annotation.
-struct Carried {
+struct FieldInAnnotation {
     /// `spec` or `status`.
     part: &'static str,
     field: &'static str,
     annotation: &'static str,
 }
 
-const BEHAVIOR: Carried = Carried {
+const BEHAVIOR: FieldInAnnotation = FieldInAnnotation {
     part: "spec",
     field: "behavior",
     annotation: "autoscaling.alpha.kubernetes.io/behavior",
 };
 
-const CARRIED: [Carried; 4] = [
-    Carried {
+const FIELDS_IN_V1_ANNOTATIONS: [FieldInAnnotation; 4] = [
+    FieldInAnnotation {
         part: "spec",
         field: "metrics",
         annotation: "autoscaling.alpha.kubernetes.io/metrics",
     },
     BEHAVIOR,
-    Carried {
+    FieldInAnnotation {
         part: "status",
         field: "currentMetrics",
         annotation: "autoscaling.alpha.kubernetes.io/current-metrics",
     },
-    Carried {
+    FieldInAnnotation {
         part: "status",
         field: "conditions",
         annotation: "autoscaling.alpha.kubernetes.io/conditions",
@@ -49,16 +49,28 @@ const CARRIED: [Carried; 4] = [
 
 /// Rewrites a v1 autoscaler into a v2 one.
 pub(crate) fn v1_to_v2(hpa: &mut Value) {
-    CARRIED.iter().for_each(|carried| carried.unpack(hpa));
-    cpu_to_metric(hpa, "spec", "targetCPUUtilizationPercentage", "metrics", "target");
-    cpu_to_metric(hpa, "status", "currentCPUUtilizationPercentage", "currentMetrics", "current");
+    FIELDS_IN_V1_ANNOTATIONS.iter().for_each(|field| field.restore_from_annotation(hpa));
+    cpu_percentage_to_metric(hpa, "spec", "targetCPUUtilizationPercentage", "metrics", "target");
+    cpu_percentage_to_metric(
+        hpa,
+        "status",
+        "currentCPUUtilizationPercentage",
+        "currentMetrics",
+        "current",
+    );
 }
 
 /// Rewrites a v2 autoscaler into a v1 one.
 pub(crate) fn v2_to_v1(hpa: &mut Value) {
-    metric_to_cpu(hpa, "spec", "targetCPUUtilizationPercentage", "metrics", "target");
-    metric_to_cpu(hpa, "status", "currentCPUUtilizationPercentage", "currentMetrics", "current");
-    CARRIED.iter().for_each(|carried| carried.pack(hpa));
+    metric_to_cpu_percentage(hpa, "spec", "targetCPUUtilizationPercentage", "metrics", "target");
+    metric_to_cpu_percentage(
+        hpa,
+        "status",
+        "currentCPUUtilizationPercentage",
+        "currentMetrics",
+        "current",
+    );
+    FIELDS_IN_V1_ANNOTATIONS.iter().for_each(|field| field.move_into_annotation(hpa));
     // v1 requires the counts of its status.
     if let Some(status) = hpa.get_mut("status").and_then(Value::as_object_mut) {
         status.entry("currentReplicas").or_insert(json!(0));
@@ -68,20 +80,20 @@ pub(crate) fn v2_to_v1(hpa: &mut Value) {
 
 /// Rewrites a v2beta1 autoscaler into a v2 one.
 pub(crate) fn v2beta1_to_v2(hpa: &mut Value) {
-    BEHAVIOR.unpack(hpa);
-    for_each_metrics(hpa, metrics::to_v2);
+    BEHAVIOR.restore_from_annotation(hpa);
+    for_each_metric_list(hpa, metrics::to_v2);
 }
 
 /// Rewrites a v2 autoscaler into a v2beta1 one.
 pub(crate) fn v2_to_v2beta1(hpa: &mut Value) {
-    for_each_metrics(hpa, metrics::from_v2);
-    BEHAVIOR.pack(hpa);
+    for_each_metric_list(hpa, metrics::from_v2);
+    BEHAVIOR.move_into_annotation(hpa);
 }
 
 /// Rewrites an autoscaler of `extensions/v1beta1` into a v2 one.
 pub(crate) fn extensions_to_v2(hpa: &mut Value) {
     if let Some(spec) = hpa.get_mut("spec").and_then(Value::as_object_mut) {
-        rename(spec, "scaleRef", "scaleTargetRef");
+        rename_field(spec, "scaleRef", "scaleTargetRef");
         if let Some(target) = spec.get_mut("scaleTargetRef").and_then(Value::as_object_mut) {
             target.remove("subresource");
         }
@@ -97,7 +109,7 @@ pub(crate) fn extensions_to_v2(hpa: &mut Value) {
 pub(crate) fn v2_to_extensions(hpa: &mut Value) {
     v2_to_v1(hpa);
     let Some(spec) = hpa.get_mut("spec").and_then(Value::as_object_mut) else { return };
-    rename(spec, "scaleTargetRef", "scaleRef");
+    rename_field(spec, "scaleTargetRef", "scaleRef");
     if let Some(target) = spec.get_mut("scaleRef").and_then(Value::as_object_mut) {
         target.insert("subresource".to_owned(), "scale".into());
     }
@@ -106,35 +118,35 @@ pub(crate) fn v2_to_extensions(hpa: &mut Value) {
     }
 }
 
-impl Carried {
+impl FieldInAnnotation {
     /// Puts the field's value into its annotation.
-    fn pack(&self, hpa: &mut Value) {
+    fn move_into_annotation(&self, hpa: &mut Value) {
         let part = hpa.get_mut(self.part).and_then(Value::as_object_mut);
         let Some(mut value) = part.and_then(|part| part.remove(self.field)) else { return };
         if value.is_null() || value.as_array().is_some_and(Vec::is_empty) {
             return;
         }
         match self.field {
-            "metrics" => metrics::from_v2(&mut value, Number::Target),
-            "currentMetrics" => metrics::from_v2(&mut value, Number::Current),
+            "metrics" => metrics::from_v2(&mut value, TargetOrCurrent::Target),
+            "currentMetrics" => metrics::from_v2(&mut value, TargetOrCurrent::Current),
             _ => {}
         }
-        annotate(hpa, self.annotation, value.to_string());
+        set_annotation(hpa, self.annotation, value.to_string());
     }
 
     /// Takes the field's value out of its annotation. Malformed text
     /// stays there.
-    fn unpack(&self, hpa: &mut Value) {
+    fn restore_from_annotation(&self, hpa: &mut Value) {
         let text = annotation(hpa, self.annotation);
         let Some(mut value) = text.and_then(|text| serde_json::from_str(text).ok()) else { return };
         match self.field {
-            "metrics" => metrics::to_v2(&mut value, Number::Target),
-            "currentMetrics" => metrics::to_v2(&mut value, Number::Current),
-            "behavior" => begin_lower(&mut value),
+            "metrics" => metrics::to_v2(&mut value, TargetOrCurrent::Target),
+            "currentMetrics" => metrics::to_v2(&mut value, TargetOrCurrent::Current),
+            "behavior" => lowercase_first_letter_of_keys(&mut value),
             _ => {}
         }
         remove_annotation(hpa, self.annotation);
-        if let Some(part) = part(hpa, self.part) {
+        if let Some(part) = ensure_object_field(hpa, self.part) {
             part.insert(self.field.to_owned(), value);
         }
     }
@@ -142,12 +154,12 @@ impl Carried {
 
 /// Changes the first letter of all keys to lower case. Upstream writes the
 /// behaviour with the names of its Go fields, and accepts both.
-fn begin_lower(value: &mut Value) {
+fn lowercase_first_letter_of_keys(value: &mut Value) {
     match value {
-        Value::Array(items) => items.iter_mut().for_each(begin_lower),
+        Value::Array(items) => items.iter_mut().for_each(lowercase_first_letter_of_keys),
         Value::Object(map) => {
             for (key, mut value) in std::mem::take(map) {
-                begin_lower(&mut value);
+                lowercase_first_letter_of_keys(&mut value);
                 let mut letters = key.chars();
                 let first = letters.next().map(|first| first.to_ascii_lowercase());
                 map.insert(first.into_iter().chain(letters).collect(), value);
@@ -157,46 +169,62 @@ fn begin_lower(value: &mut Value) {
     }
 }
 
-fn for_each_metrics(hpa: &mut Value, change: fn(&mut Value, Number)) {
-    let lists = [("/spec/metrics", Number::Target), ("/status/currentMetrics", Number::Current)];
-    for (pointer, number) in lists {
+fn for_each_metric_list(hpa: &mut Value, change: fn(&mut Value, TargetOrCurrent)) {
+    let lists = [
+        ("/spec/metrics", TargetOrCurrent::Target),
+        ("/status/currentMetrics", TargetOrCurrent::Current),
+    ];
+    for (pointer, role) in lists {
         if let Some(metrics) = hpa.pointer_mut(pointer) {
-            change(metrics, number);
+            change(metrics, role);
         }
     }
 }
 
-fn cpu_to_metric(hpa: &mut Value, part: &str, field: &str, list: &str, value: &str) {
+fn cpu_percentage_to_metric(
+    hpa: &mut Value,
+    part: &str,
+    field: &str,
+    list_field: &str,
+    value_field: &str,
+) {
     let Some(part) = hpa.get_mut(part).and_then(Value::as_object_mut) else { return };
     let Some(percent) = part.remove(field) else { return };
     let mut reading = json!({"averageUtilization": percent});
-    if value == "target" {
+    if value_field == "target" {
         reading.put(&["type"], "Utilization");
     }
-    let metric = json!({"type": "Resource", "resource": {"name": "cpu", value: reading}});
-    if let Value::Array(metrics) = part.entry(list).or_insert_with(|| json!([])) {
+    let metric = json!({"type": "Resource", "resource": {"name": "cpu", value_field: reading}});
+    if let Value::Array(metrics) = part.entry(list_field).or_insert_with(|| json!([])) {
         metrics.push(metric);
     }
 }
 
-fn metric_to_cpu(hpa: &mut Value, part: &str, field: &str, list: &str, value: &str) {
+fn metric_to_cpu_percentage(
+    hpa: &mut Value,
+    part: &str,
+    field: &str,
+    list_field: &str,
+    value_field: &str,
+) {
     let Some(part) = hpa.get_mut(part).and_then(Value::as_object_mut) else { return };
-    let Some(Value::Array(metrics)) = part.get_mut(list) else { return };
-    let percent =
-        |metric: &Value| metric.pointer(&format!("/resource/{value}/averageUtilization")).cloned();
+    let Some(Value::Array(metrics)) = part.get_mut(list_field) else { return };
+    let percent = |metric: &Value| {
+        metric.pointer(&format!("/resource/{value_field}/averageUtilization")).cloned()
+    };
     let is_cpu = |metric: &Value| {
         metric["type"] == "Resource"
             && metric["resource"]["name"] == "cpu"
             && percent(metric).is_some()
     };
-    let Some(at) = metrics.iter().position(is_cpu) else { return };
-    if let Some(percent) = percent(&metrics.remove(at)) {
+    let Some(index) = metrics.iter().position(is_cpu) else { return };
+    if let Some(percent) = percent(&metrics.remove(index)) {
         part.insert(field.into(), percent);
     }
 }
 
 /// The dropped versions accepted a target without an API group.
-pub(crate) fn allows(error: &FieldError) -> bool {
+pub(crate) fn is_allowed_in_dropped_versions(error: &FieldError) -> bool {
     error.field == "spec.scaleTargetRef.apiVersion"
 }
 

@@ -11,12 +11,12 @@
 
 use serde_json::{Map, Value, json};
 
-use super::rename;
+use super::rename_field;
 
 /// Rewrites a v1beta1 ingress into a v1 one.
 pub(crate) fn to_v1(ingress: &mut Value) {
     let Some(spec) = ingress.get_mut("spec").and_then(Value::as_object_mut) else { return };
-    rename(spec, "backend", "defaultBackend");
+    rename_field(spec, "backend", "defaultBackend");
     if let Some(backend) = spec.get_mut("defaultBackend").and_then(Value::as_object_mut) {
         backend_to_v1(backend);
     }
@@ -31,7 +31,7 @@ pub(crate) fn to_v1(ingress: &mut Value) {
 /// Rewrites a v1 ingress into a v1beta1 one.
 pub(crate) fn from_v1(ingress: &mut Value) {
     let Some(spec) = ingress.get_mut("spec").and_then(Value::as_object_mut) else { return };
-    rename(spec, "defaultBackend", "backend");
+    rename_field(spec, "defaultBackend", "backend");
     if let Some(backend) = spec.get_mut("backend").and_then(Value::as_object_mut) {
         backend_from_v1(backend);
     }
@@ -58,10 +58,12 @@ fn backend_to_v1(backend: &mut Map<String, Value>) {
     if let Some(name) = name {
         service.insert("name".into(), name);
     }
-    match port {
-        Some(Value::String(name)) => _ = service.insert("port".into(), json!({"name": name})),
-        Some(number) => _ = service.insert("port".into(), json!({"number": number})),
-        None => {}
+    if let Some(port) = port {
+        let port = match port {
+            Value::String(name) => json!({"name": name}),
+            number => json!({"number": number}),
+        };
+        service.insert("port".into(), port);
     }
     if !service.is_empty() {
         backend.insert("service".into(), Value::Object(service));
@@ -85,7 +87,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn both_ways() {
+    fn converts_in_both_directions() {
         let old = json!({"spec": {
             "backend": {"serviceName": "fallback", "servicePort": "http"},
             "rules": [{"host": "h", "http": {"paths": [

@@ -11,23 +11,23 @@
 
 use serde_json::{Map, Value, json};
 
-use super::rename;
+use super::rename_field;
 
 /// The sources that a metric can have.
 const SOURCES: &[&str] = &["containerResource", "external", "object", "pods", "resource"];
 
 /// The value of a metric that a target refers to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Number {
+pub(super) enum TargetOrCurrent {
     /// The one to aim at, in `spec.metrics`.
     Target,
     /// The measured one, in `status.currentMetrics`.
     Current,
 }
 
-impl Number {
+impl TargetOrCurrent {
     /// The field of v2 that has it.
-    fn field(self) -> &'static str {
+    fn v2_field_name(self) -> &'static str {
         match self {
             Self::Target => "target",
             Self::Current => "current",
@@ -35,7 +35,7 @@ impl Number {
     }
 
     /// Its names in the old form and within the field of v2.
-    fn names(self) -> [(&'static str, &'static str); 3] {
+    fn old_and_new_value_names(self) -> [(&'static str, &'static str); 3] {
         match self {
             Self::Target => [
                 ("targetAverageUtilization", "averageUtilization"),
@@ -52,13 +52,13 @@ impl Number {
 }
 
 /// Rewrites a list of metrics into the form of v2. One that has it stays.
-pub(super) fn to_v2(metrics: &mut Value, number: Number) {
-    for_each_source(metrics, |kind, source| source_to_v2(kind, source, number));
+pub(super) fn to_v2(metrics: &mut Value, role: TargetOrCurrent) {
+    for_each_source(metrics, |kind, source| source_to_v2(kind, source, role));
 }
 
 /// Rewrites a list of metrics of v2 into the old form.
-pub(super) fn from_v2(metrics: &mut Value, number: Number) {
-    for_each_source(metrics, |kind, source| source_from_v2(kind, source, number));
+pub(super) fn from_v2(metrics: &mut Value, role: TargetOrCurrent) {
+    for_each_source(metrics, |kind, source| source_from_v2(kind, source, role));
 }
 
 fn for_each_source(metrics: &mut Value, mut change: impl FnMut(&str, &mut Map<String, Value>)) {
@@ -71,20 +71,22 @@ fn for_each_source(metrics: &mut Value, mut change: impl FnMut(&str, &mut Map<St
     }
 }
 
-fn source_to_v2(kind: &str, source: &mut Map<String, Value>, number: Number) {
+fn source_to_v2(kind: &str, source: &mut Map<String, Value>, role: TargetOrCurrent) {
     let is_object = kind == "object";
-    // An old object metric calls what it describes its target.
-    if source.contains_key(if is_object { "describedObject" } else { number.field() }) {
+    // Skip a source that already has the v2 format. The field `target` does not show this for an
+    // object metric, because v2beta1 uses `target` for the described object.
+    let field_only_in_v2 = if is_object { "describedObject" } else { role.v2_field_name() };
+    if source.contains_key(field_only_in_v2) {
         return;
     }
     let mut values = Map::new();
-    for (old, new) in number.names() {
+    for (old, new) in role.old_and_new_value_names() {
         if let Some(value) = source.remove(old) {
             values.insert(new.to_owned(), value);
         }
     }
     if is_object {
-        rename(source, "target", "describedObject");
+        rename_field(source, "target", "describedObject");
         if let Some(average) = source.remove("averageValue") {
             values.insert("averageValue".to_owned(), average);
             // The old form had to have a value, if only for show.
@@ -101,37 +103,37 @@ fn source_to_v2(kind: &str, source: &mut Map<String, Value>, number: Number) {
         }
         source.insert("metric".to_owned(), metric.into());
     }
-    if number == Number::Target {
-        let kind = if values.contains_key("averageUtilization") {
+    if role == TargetOrCurrent::Target {
+        let target_type = if values.contains_key("averageUtilization") {
             "Utilization"
         } else if values.contains_key("averageValue") {
             "AverageValue"
         } else {
             "Value"
         };
-        values.insert("type".to_owned(), kind.into());
+        values.insert("type".to_owned(), target_type.into());
     }
-    source.insert(number.field().to_owned(), values.into());
+    source.insert(role.v2_field_name().to_owned(), values.into());
 }
 
-fn source_from_v2(kind: &str, source: &mut Map<String, Value>, number: Number) {
-    let Some(Value::Object(mut values)) = source.remove(number.field()) else { return };
+fn source_from_v2(kind: &str, source: &mut Map<String, Value>, role: TargetOrCurrent) {
+    let Some(Value::Object(mut values)) = source.remove(role.v2_field_name()) else { return };
     if kind == "object" {
-        rename(source, "describedObject", "target");
+        rename_field(source, "describedObject", "target");
         if let Some(average) = values.remove("averageValue") {
             source.insert("averageValue".to_owned(), average);
         }
         values.entry("value").or_insert_with(|| json!("0"));
     }
-    for (old, new) in number.names() {
+    for (old, new) in role.old_and_new_value_names() {
         if let Some(value) = values.remove(new) {
             source.insert(old.to_owned(), value);
         }
     }
     if let Some(Value::Object(mut metric)) = source.remove("metric") {
-        rename(&mut metric, "name", "metricName");
+        rename_field(&mut metric, "name", "metricName");
         if kind == "external" {
-            rename(&mut metric, "selector", "metricSelector");
+            rename_field(&mut metric, "selector", "metricSelector");
         }
         source.extend(metric);
     }
@@ -151,58 +153,58 @@ mod tests {
         let selector = json!({"matchLabels": {"a": "b"}});
         let cases = [
             (
-                Number::Target,
+                TargetOrCurrent::Target,
                 json!({"type": "Resource", "resource": {"name": "memory", "targetAverageUtilization": 60}}),
                 json!({"type": "Resource", "resource": {"name": "memory",
                     "target": {"type": "Utilization", "averageUtilization": 60}}}),
             ),
             (
-                Number::Target,
+                TargetOrCurrent::Target,
                 json!({"type": "ContainerResource", "containerResource": {
                     "name": "cpu", "container": "c", "targetAverageValue": "100m"}}),
                 json!({"type": "ContainerResource", "containerResource": {
                     "name": "cpu", "container": "c", "target": {"type": "AverageValue", "averageValue": "100m"}}}),
             ),
             (
-                Number::Target,
+                TargetOrCurrent::Target,
                 json!({"type": "Pods", "pods": {"metricName": "hits", "selector": selector, "targetAverageValue": "1k"}}),
                 json!({"type": "Pods", "pods": {"metric": {"name": "hits", "selector": selector},
                     "target": {"type": "AverageValue", "averageValue": "1k"}}}),
             ),
             (
-                Number::Target,
+                TargetOrCurrent::Target,
                 json!({"type": "Object", "object": {"target": described, "metricName": "hits", "targetValue": "7"}}),
                 json!({"type": "Object", "object": {"describedObject": described, "metric": {"name": "hits"},
                     "target": {"type": "Value", "value": "7"}}}),
             ),
             (
-                Number::Target,
+                TargetOrCurrent::Target,
                 json!({"type": "Object", "object": {"target": described, "metricName": "hits",
                     "targetValue": "0", "averageValue": "7"}}),
                 json!({"type": "Object", "object": {"describedObject": described, "metric": {"name": "hits"},
                     "target": {"type": "AverageValue", "averageValue": "7"}}}),
             ),
             (
-                Number::Target,
+                TargetOrCurrent::Target,
                 json!({"type": "External", "external": {"metricName": "queue", "metricSelector": selector, "targetValue": "3"}}),
                 json!({"type": "External", "external": {"metric": {"name": "queue", "selector": selector},
                     "target": {"type": "Value", "value": "3"}}}),
             ),
             (
-                Number::Current,
+                TargetOrCurrent::Current,
                 json!({"type": "Resource", "resource": {"name": "cpu",
                     "currentAverageUtilization": 5, "currentAverageValue": "3m"}}),
                 json!({"type": "Resource", "resource": {"name": "cpu",
                     "current": {"averageUtilization": 5, "averageValue": "3m"}}}),
             ),
         ];
-        for (number, old, new) in cases {
+        for (role, old, new) in cases {
             let mut metrics = json!([old]);
-            to_v2(&mut metrics, number);
+            to_v2(&mut metrics, role);
             assert_eq!(metrics, json!([new]));
-            to_v2(&mut metrics, number);
+            to_v2(&mut metrics, role);
             assert_eq!(metrics, json!([new]), "the new form stays");
-            from_v2(&mut metrics, number);
+            from_v2(&mut metrics, role);
             assert_eq!(metrics, json!([old]));
         }
     }

@@ -26,7 +26,7 @@ mod metrics;
 use serde_json::{Map, Value, json};
 
 /// Renames a field if it is there.
-fn rename(map: &mut Map<String, Value>, from: &str, to: &str) {
+fn rename_field(map: &mut Map<String, Value>, from: &str, to: &str) {
     if let Some(value) = map.remove(from) {
         map.insert(to.to_owned(), value);
     }
@@ -34,7 +34,10 @@ fn rename(map: &mut Map<String, Value>, from: &str, to: &str) {
 
 /// The object in `field`, created if missing. `None` if the field has another type,
 /// which the current kind refuses.
-fn part<'a>(object: &'a mut Value, field: &str) -> Option<&'a mut Map<String, Value>> {
+fn ensure_object_field<'a>(
+    object: &'a mut Value,
+    field: &str,
+) -> Option<&'a mut Map<String, Value>> {
     let slot = object.as_object_mut()?.entry(field).or_insert(Value::Null);
     if slot.is_null() {
         *slot = json!({});
@@ -43,7 +46,7 @@ fn part<'a>(object: &'a mut Value, field: &str) -> Option<&'a mut Map<String, Va
 }
 
 /// The objects in the list at a JSON pointer.
-fn items<'a>(
+fn objects_in_list_mut<'a>(
     object: &'a mut Value,
     pointer: &str,
 ) -> impl Iterator<Item = &'a mut Map<String, Value>> {
@@ -52,8 +55,8 @@ fn items<'a>(
 }
 
 /// Sets an annotation.
-fn annotate(object: &mut Value, key: &str, text: String) {
-    let Some(metadata) = part(object, "metadata") else { return };
+fn set_annotation(object: &mut Value, key: &str, text: String) {
+    let Some(metadata) = ensure_object_field(object, "metadata") else { return };
     let annotations = metadata.entry("annotations").or_insert(Value::Null);
     if annotations.is_null() {
         *annotations = json!({});

@@ -4,11 +4,12 @@
 
 use serde_json::{Map, Value, json};
 
-use super::{annotate, remove_annotation, rename};
+use super::{remove_annotation, rename_field, set_annotation};
 use crate::meta::annotation;
 
 /// Annotation for explicit zero shares in v1beta3.
-const ZERO_IS_MEANT: &str = "flowcontrol.k8s.io/v1beta3-preserve-zero-concurrency-shares";
+const PRESERVE_ZERO_ANNOTATION: &str =
+    "flowcontrol.k8s.io/v1beta3-preserve-zero-concurrency-shares";
 
 const SHARES: &str = "nominalConcurrencyShares";
 
@@ -17,44 +18,44 @@ const OLD_SHARES: &str = "assuredConcurrencyShares";
 
 /// Rewrites a level of v1beta3 into a v1 one.
 pub(crate) fn v1beta3_to_v1(level: &mut Value) {
-    if annotation(level, ZERO_IS_MEANT).is_some() {
-        remove_annotation(level, ZERO_IS_MEANT);
+    if annotation(level, PRESERVE_ZERO_ANNOTATION).is_some() {
+        remove_annotation(level, PRESERVE_ZERO_ANNOTATION);
     } else {
-        forget_zero(level);
+        remove_shares_if_zero(level);
     }
 }
 
 /// Rewrites a v1 level into one of v1beta3.
 pub(crate) fn v1_to_v1beta3(level: &mut Value) {
-    if limited(level).is_some_and(|limited| limited.get(SHARES) == Some(&json!(0))) {
-        annotate(level, ZERO_IS_MEANT, String::new());
+    if limited_settings_mut(level).is_some_and(|limited| limited.get(SHARES) == Some(&json!(0))) {
+        set_annotation(level, PRESERVE_ZERO_ANNOTATION, String::new());
     }
 }
 
 /// Rewrites a level of v1beta2 or before into a v1 one.
 pub(crate) fn v1beta2_to_v1(level: &mut Value) {
-    if let Some(limited) = limited(level) {
-        rename(limited, OLD_SHARES, SHARES);
+    if let Some(limited) = limited_settings_mut(level) {
+        rename_field(limited, OLD_SHARES, SHARES);
     }
-    forget_zero(level);
+    remove_shares_if_zero(level);
 }
 
 /// Rewrites a v1 level into one of v1beta2 or before.
 pub(crate) fn v1_to_v1beta2(level: &mut Value) {
-    if let Some(limited) = limited(level) {
-        rename(limited, SHARES, OLD_SHARES);
+    if let Some(limited) = limited_settings_mut(level) {
+        rename_field(limited, SHARES, OLD_SHARES);
     }
 }
 
-fn forget_zero(level: &mut Value) {
-    if let Some(limited) = limited(level)
+fn remove_shares_if_zero(level: &mut Value) {
+    if let Some(limited) = limited_settings_mut(level)
         && limited.get(SHARES) == Some(&json!(0))
     {
         limited.remove(SHARES);
     }
 }
 
-fn limited(level: &mut Value) -> Option<&mut Map<String, Value>> {
+fn limited_settings_mut(level: &mut Value) -> Option<&mut Map<String, Value>> {
     level.pointer_mut("/spec/limited")?.as_object_mut()
 }
 
@@ -80,7 +81,7 @@ mod tests {
 
         let mut level = zero.clone();
         v1_to_v1beta3(&mut level);
-        assert!(annotation(&level, ZERO_IS_MEANT).is_some());
+        assert!(annotation(&level, PRESERVE_ZERO_ANNOTATION).is_some());
         v1beta3_to_v1(&mut level);
         assert_eq!(level, zero);
     }

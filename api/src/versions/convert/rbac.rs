@@ -3,13 +3,13 @@
 
 use serde_json::{Value, json};
 
-use super::items;
+use super::objects_in_list_mut;
 
 const GROUP: &str = "rbac.authorization.k8s.io";
 
 /// Rewrites a v1alpha1 binding into a v1 one.
 pub(crate) fn to_v1(binding: &mut Value) {
-    for subject in items(binding, "/subjects") {
+    for subject in objects_in_list_mut(binding, "/subjects") {
         if let Some(Value::String(version)) = subject.remove("apiVersion")
             && let Some((group, _)) = version.split_once('/')
         {
@@ -27,7 +27,7 @@ pub(crate) fn to_v1(binding: &mut Value) {
 
 /// Rewrites a v1 binding into a v1alpha1 one.
 pub(crate) fn from_v1(binding: &mut Value) {
-    for subject in items(binding, "/subjects") {
+    for subject in objects_in_list_mut(binding, "/subjects") {
         subject.remove("apiGroup");
         let is_account = subject.get("kind").is_some_and(|kind| kind == "ServiceAccount");
         let version = if is_account { json!("v1") } else { json!(format!("{GROUP}/v1alpha1")) };

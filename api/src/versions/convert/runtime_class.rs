@@ -2,18 +2,18 @@
 
 use serde_json::{Map, Value};
 
-use super::rename;
+use super::rename_field;
 
 /// The fields that moved out of `spec`.
-const FIELDS: &[(&str, &str)] =
+const MOVED_FIELDS: &[(&str, &str)] =
     &[("runtimeHandler", "handler"), ("overhead", "overhead"), ("scheduling", "scheduling")];
 
 /// Rewrites a v1alpha1 runtime class into a v1 one.
 pub(crate) fn to_v1(class: &mut Value) {
     let Some(class) = class.as_object_mut() else { return };
     if let Some(Value::Object(mut spec)) = class.remove("spec") {
-        for (old, new) in FIELDS {
-            rename(&mut spec, old, new);
+        for (old, new) in MOVED_FIELDS {
+            rename_field(&mut spec, old, new);
         }
         class.extend(spec);
     }
@@ -23,7 +23,7 @@ pub(crate) fn to_v1(class: &mut Value) {
 pub(crate) fn from_v1(class: &mut Value) {
     let Some(class) = class.as_object_mut() else { return };
     let mut spec = Map::new();
-    for (old, new) in FIELDS {
+    for (old, new) in MOVED_FIELDS {
         if let Some(value) = class.remove(*new) {
             spec.insert((*old).to_owned(), value);
         }
@@ -38,7 +38,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn both_ways() {
+    fn converts_in_both_directions() {
         let old = json!({"metadata": {"name": "g"}, "spec": {
             "runtimeHandler": "runsc", "scheduling": {"nodeSelector": {"a": "b"}}}});
         let new = json!({"metadata": {"name": "g"}, "handler": "runsc",

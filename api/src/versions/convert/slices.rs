@@ -9,7 +9,7 @@ const HOST: &str = "kubernetes.io/hostname";
 
 /// Rewrites a v1beta1 slice into a v1 one.
 pub(crate) fn to_v1(slice: &mut Value) {
-    for endpoint in endpoints(slice) {
+    for endpoint in endpoints_mut(slice) {
         let Some(Value::Object(mut topology)) = endpoint.remove("topology") else { continue };
         if let Some(zone) = topology.remove(ZONE) {
             endpoint.insert("zone".into(), zone);
@@ -25,7 +25,7 @@ pub(crate) fn to_v1(slice: &mut Value) {
 
 /// Rewrites a v1 slice into a v1beta1 one.
 pub(crate) fn from_v1(slice: &mut Value) {
-    for endpoint in endpoints(slice) {
+    for endpoint in endpoints_mut(slice) {
         let mut topology = endpoint.remove("deprecatedTopology").unwrap_or_else(|| json!({}));
         if let Some(zone) = endpoint.remove("zone") {
             topology.put(&[ZONE], zone);
@@ -39,7 +39,7 @@ pub(crate) fn from_v1(slice: &mut Value) {
     }
 }
 
-fn endpoints(slice: &mut Value) -> impl Iterator<Item = &mut Map<String, Value>> {
+fn endpoints_mut(slice: &mut Value) -> impl Iterator<Item = &mut Map<String, Value>> {
     let list = slice.get_mut("endpoints").and_then(Value::as_array_mut);
     list.into_iter().flatten().filter_map(Value::as_object_mut)
 }
@@ -68,7 +68,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_slice_stays() {
+    fn malformed_slices_are_left_unchanged() {
         for odd in [json!({"endpoints": [5, null]}), json!({"endpoints": {}}), json!([])] {
             let mut slice = odd.clone();
             to_v1(&mut slice);

@@ -3,7 +3,7 @@
 
 use serde_json::{Value, json};
 
-use super::items;
+use super::objects_in_list_mut;
 use crate::field::FieldError;
 
 /// Writes out what v1beta1 defaulted.
@@ -15,7 +15,7 @@ pub(crate) fn to_v1(configuration: &mut Value) {
         ("sideEffects", json!("Unknown")),
         ("timeoutSeconds", json!(30)),
     ];
-    for webhook in items(configuration, "/webhooks") {
+    for webhook in objects_in_list_mut(configuration, "/webhooks") {
         for (field, default) in &defaults {
             let value = webhook.entry(*field).or_insert(Value::Null);
             if value.is_null() {
@@ -26,6 +26,6 @@ pub(crate) fn to_v1(configuration: &mut Value) {
 }
 
 /// v1beta1 let a webhook have side effects.
-pub(crate) fn allows(error: &FieldError) -> bool {
+pub(crate) fn is_allowed_in_v1beta1(error: &FieldError) -> bool {
     error.field.ends_with(".sideEffects") && (error.value == "Unknown" || error.value == "Some")
 }

@@ -3,42 +3,45 @@
 
 use serde_json::{Value, json};
 
-use super::{annotate, remove_annotation};
+use super::{remove_annotation, set_annotation};
 use crate::meta::annotation;
 
 /// Fields that have no place in `apps/v1`, and the annotations that keep them:
 /// the revision that a client wants a deployment rolled back to, and how often
 /// the template of a daemon set has changed.
-const ROLLBACK: &str = "deprecated.deployment.rollback.to";
-const GENERATION: &str = "deprecated.daemonset.template.generation";
+const ROLLBACK_ANNOTATION: &str = "deprecated.deployment.rollback.to";
+const GENERATION_ANNOTATION: &str = "deprecated.daemonset.template.generation";
 
 /// Writes out what the old versions defaulted: the selector is the template's
 /// labels, old ReplicaSets and Deployments kept more history, and StatefulSets
 /// and DaemonSets were updated by hand.
 pub(crate) fn to_v1(object: &mut Value) {
     let kind = object["kind"].as_str().unwrap_or_default().to_owned();
-    let old_extensions = object["apiVersion"] == "extensions/v1beta1";
+    let is_extensions_version = object["apiVersion"] == "extensions/v1beta1";
     let Some(spec) = object.get_mut("spec").and_then(Value::as_object_mut) else { return };
-    let rollback = spec.remove("rollbackTo").map(|to| to.get("revision").map_or(0, number));
-    let generation = spec.remove("templateGeneration").map(|generation| number(&generation));
-    let labels = spec.get("template").and_then(|t| t.pointer("/metadata/labels")).cloned();
-    let empty = |selector: Option<&Value>| match selector {
+    let rollback =
+        spec.remove("rollbackTo").map(|target| target.get("revision").map_or(0, integer_or_zero));
+    let generation =
+        spec.remove("templateGeneration").map(|generation| integer_or_zero(&generation));
+    let labels =
+        spec.get("template").and_then(|template| template.pointer("/metadata/labels")).cloned();
+    let is_missing_or_empty = |selector: Option<&Value>| match selector {
         Some(Value::Object(selector)) => selector.is_empty(),
         Some(Value::Null) | None => true,
         Some(_) => false,
     };
     if let Some(labels) = labels
-        && empty(spec.get("selector"))
+        && is_missing_or_empty(spec.get("selector"))
     {
         spec.insert("selector".into(), json!({"matchLabels": labels}));
     }
     match kind.as_str() {
         "Deployment" => {
-            if old_extensions {
+            if is_extensions_version {
                 // Without a limit at all; `apps/v1` calls that the largest one.
                 spec.entry("revisionHistoryLimit").or_insert(json!(i32::MAX));
                 spec.entry("progressDeadlineSeconds").or_insert(json!(i32::MAX));
-                rolling_update(spec, &[("maxSurge", 1), ("maxUnavailable", 1)]);
+                set_rolling_update_defaults(spec, &[("maxSurge", 1), ("maxUnavailable", 1)]);
             } else {
                 spec.entry("revisionHistoryLimit").or_insert(json!(2));
             }
@@ -48,9 +51,9 @@ pub(crate) fn to_v1(object: &mut Value) {
         }
         _ => {}
     }
-    for (key, value) in [(ROLLBACK, rollback), (GENERATION, generation)] {
+    for (key, value) in [(ROLLBACK_ANNOTATION, rollback), (GENERATION_ANNOTATION, generation)] {
         if let Some(value) = value {
-            annotate(object, key, value.to_string());
+            set_annotation(object, key, value.to_string());
         }
     }
 }
@@ -58,25 +61,28 @@ pub(crate) fn to_v1(object: &mut Value) {
 /// Puts back the fields that an annotation keeps.
 pub(crate) fn from_v1(object: &mut Value) {
     let (key, field) = match object["kind"].as_str() {
-        Some("Deployment") => (ROLLBACK, "rollbackTo"),
-        Some("DaemonSet") => (GENERATION, "templateGeneration"),
+        Some("Deployment") => (ROLLBACK_ANNOTATION, "rollbackTo"),
+        Some("DaemonSet") => (GENERATION_ANNOTATION, "templateGeneration"),
         _ => return,
     };
-    let Some(kept) = annotation(object, key).and_then(|text| text.parse::<i64>().ok()) else {
+    let Some(number) = annotation(object, key).and_then(|text| text.parse::<i64>().ok()) else {
         return;
     };
     remove_annotation(object, key);
     if let Some(spec) = object.get_mut("spec").and_then(Value::as_object_mut) {
-        let value = if field == "rollbackTo" { json!({"revision": kept}) } else { json!(kept) };
+        let value = if field == "rollbackTo" { json!({"revision": number}) } else { json!(number) };
         spec.insert(field.to_owned(), value);
     }
 }
 
-fn number(value: &Value) -> i64 {
+fn integer_or_zero(value: &Value) -> i64 {
     value.as_i64().unwrap_or(0)
 }
 
-fn rolling_update(spec: &mut serde_json::Map<String, Value>, defaults: &[(&str, i32)]) {
+fn set_rolling_update_defaults(
+    spec: &mut serde_json::Map<String, Value>,
+    defaults: &[(&str, i32)],
+) {
     let strategy = spec.entry("strategy").or_insert_with(|| json!({}));
     let Some(strategy) = strategy.as_object_mut() else { return };
     if strategy.get("type").and_then(Value::as_str).unwrap_or("RollingUpdate") != "RollingUpdate" {
@@ -95,7 +101,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn fields_without_a_place_are_kept() {
+    fn fields_missing_in_v1_are_kept_in_annotations() {
         let cases = [
             ("Deployment", "rollbackTo", json!({"revision": 3})),
             ("DaemonSet", "templateGeneration", json!(7)),

@@ -5,10 +5,10 @@
 use crate::gateway::authority;
 
 /// Keys that a `*` in [`FIELDS`] does not cover.
-pub(super) const OBEYED_KEYS: &[&str] = &[authority::OPTION, authority::HOSTS_OPTION];
+pub(super) const KEYS_WITH_EFFECT: &[&str] = &[authority::OPTION, authority::HOSTS_OPTION];
 
 /// Kinds or parts, their fields without effect, and the outcome for the user.
-pub(super) const FIELDS: &[(&[&str], &[&str], &str)] = &[
+pub(super) const FIELDS_WITHOUT_EFFECT: &[(&[&str], &[&str], &str)] = &[
     (
         &["volume", "PersistentVolume spec"],
         &[
@@ -134,7 +134,7 @@ pub(super) const GATEWAY_KINDS: &[&str] =
     &["TLSRoute", "UDPRoute", "Gateway", "ListenerSet", "BackendTLSPolicy"];
 
 /// Parts that several kinds share: name, the kinds or parts that have it, and its field there.
-pub(super) const PARTS: &[(&str, &[&str], &str)] = &[
+pub(super) const SHARED_PARTS: &[(&str, &[&str], &str)] = &[
     ("Pod", &["PodTemplate"], "template"),
     (
         "Pod",
@@ -150,7 +150,7 @@ pub(super) const PARTS: &[(&str, &[&str], &str)] = &[
 ];
 
 /// Subsets of a kind: name, kind, and the JSON pointer and value that select them.
-pub(super) const VARIANTS: &[(&str, &str, &str, &str)] = &[
+pub(super) const KIND_VARIANTS: &[(&str, &str, &str, &str)] = &[
     ("StorageClass of local volumes", "StorageClass", "/provisioner", "skiff.dev/local"),
     ("IngressClass of Skiff", "IngressClass", "/spec/controller", crate::gateway::CONTROLLER),
 ];

@@ -10,108 +10,131 @@ mod tests;
 
 use serde_json::Value;
 
-use self::list::{FIELDS, GATEWAY_KINDS, OBEYED_KEYS, PARTS, VARIANTS};
+use self::list::{
+    FIELDS_WITHOUT_EFFECT, GATEWAY_KINDS, KEYS_WITH_EFFECT, KIND_VARIANTS, SHARED_PARTS,
+};
 use super::Warnings;
 use crate::catalogue::Resource;
 use crate::field::Path;
 use crate::untyped::items;
 
 /// Warns about everything in an object that has no effect.
-pub(super) fn warn(kind: &Resource, object: &Value, warnings: &mut Warnings) {
+pub(super) fn check_built_in_object(kind: &Resource, object: &Value, warnings: &mut Warnings) {
     if kind.inert {
         let name = format!("{} {}", kind.api_version(), kind.kind);
         warnings.add(format!("nothing acts on {name}: the object is stored and has no effect"));
     }
-    visit(kind.kind, object, None, warnings);
+    check_kind_or_part(kind.kind, object, None, warnings);
 }
 
 /// Warns about a custom object, if its kind is one of the Gateway API.
-pub(super) fn custom(object: &Value, warnings: &mut Warnings) {
+pub(super) fn check_custom_resource(object: &Value, warnings: &mut Warnings) {
     let kind = object["kind"].as_str().unwrap_or_default();
-    let version = object["apiVersion"].as_str().and_then(|it| it.split_once('/'));
-    if version.is_some_and(|(group, _)| group == crate::gateway::GROUP)
+    let group_and_version =
+        object["apiVersion"].as_str().and_then(|api_version| api_version.split_once('/'));
+    if group_and_version.is_some_and(|(group, _)| group == crate::gateway::GROUP)
         && GATEWAY_KINDS.contains(&kind)
     {
-        visit(kind, object, None, warnings);
+        check_kind_or_part(kind, object, None, warnings);
     }
 }
 
 /// Warns about the ephemeral containers of a pod.
-pub(super) fn ephemeral_containers(pod: &Value, warnings: &mut Warnings) {
-    find(pod, "spec.ephemeralContainers[]", None, &mut |found, path| {
-        visit("container", found, Some(path), warnings);
+pub(super) fn check_ephemeral_containers(pod: &Value, warnings: &mut Warnings) {
+    for_each_value_at(pod, "spec.ephemeralContainers[]", None, &mut |container, path| {
+        check_kind_or_part("container", container, Some(path), warnings);
     });
 }
 
 /// Warns about the fields of a kind or a part, and then about the parts within it.
-fn visit(place: &str, value: &Value, path: Option<&Path<'_>>, warnings: &mut Warnings) {
-    for (_, fields, outcome) in FIELDS.iter().filter(|(places, ..)| places.contains(&place)) {
+fn check_kind_or_part(
+    place: &str,
+    value: &Value,
+    path: Option<&Path<'_>>,
+    warnings: &mut Warnings,
+) {
+    for (_, fields, outcome) in
+        FIELDS_WITHOUT_EFFECT.iter().filter(|(places, ..)| places.contains(&place))
+    {
         for field in *fields {
-            let (field, only) = split_value(field);
-            find(value, field, path, &mut |found, path| {
-                let shown = match (only, found) {
-                    (None, found) if found != "" => String::new(),
-                    (Some(only), Value::String(text)) if text == only => format!("={only}"),
-                    (Some(only), Value::Bool(flag)) if only.parse() == Ok(*flag) => {
-                        format!("={only}")
+            let (field, required_value) = split_path_and_value(field);
+            for_each_value_at(value, field, path, &mut |field_value, path| {
+                let value_suffix = match (required_value, field_value) {
+                    (None, field_value) if field_value != "" => String::new(),
+                    (Some(required), Value::String(text)) if text == required => {
+                        format!("={required}")
+                    }
+                    (Some(required), Value::Bool(flag)) if required.parse() == Ok(*flag) => {
+                        format!("={required}")
                     }
                     _ => return,
                 };
-                warnings.add(format!("nothing acts on {path}{shown}: {outcome}"));
+                warnings.add(format!("nothing acts on {path}{value_suffix}: {outcome}"));
             });
         }
     }
-    for (part, _, field) in PARTS.iter().filter(|(_, within, _)| within.contains(&place)) {
-        find(value, field, path, &mut |found, path| visit(part, found, Some(path), warnings));
+    for (part, _, field) in SHARED_PARTS.iter().filter(|(_, within, _)| within.contains(&place)) {
+        for_each_value_at(value, field, path, &mut |part_value, path| {
+            check_kind_or_part(part, part_value, Some(path), warnings)
+        });
     }
-    for (variant, _, pointer, name) in VARIANTS.iter().filter(|(_, kind, ..)| *kind == place) {
-        if value.pointer(pointer).is_some_and(|found| found == name) {
-            visit(variant, value, path, warnings);
+    for (variant, _, pointer, name) in KIND_VARIANTS.iter().filter(|(_, kind, ..)| *kind == place) {
+        if value.pointer(pointer).is_some_and(|actual| actual == name) {
+            check_kind_or_part(variant, value, path, warnings);
         }
     }
 }
 
-fn split_value(field: &str) -> (&str, Option<&str>) {
-    field.split_once(':').map_or((field, None), |(field, value)| (field, Some(value.trim_start())))
+fn split_path_and_value(field: &str) -> (&str, Option<&str>) {
+    match field.split_once(':') {
+        Some((path, value)) => (path, Some(value.trim_start())),
+        None => (field, None),
+    }
 }
 
 /// The first name of a field, the text in its brackets, and the rest.
-fn split_step(field: &str) -> (&str, Option<&str>, &str) {
-    let (name, rest) = field.split_at(field.find(['.', '[']).unwrap_or(field.len()));
-    let brackets = rest.strip_prefix('[').and_then(|rest| rest.split_once(']'));
-    let (key, rest) = brackets.map_or((None, rest), |(key, rest)| (Some(key), rest));
-    (name, key, rest.trim_start_matches('.'))
+fn split_first_path_step(field: &str) -> (&str, Option<&str>, &str) {
+    let name_end = field.find(['.', '[']).unwrap_or(field.len());
+    let (name, after_name) = field.split_at(name_end);
+    match after_name.strip_prefix('[').and_then(|text| text.split_once(']')) {
+        Some((key, after_brackets)) => (name, Some(key), after_brackets.trim_start_matches('.')),
+        None => (name, None, after_name.trim_start_matches('.')),
+    }
 }
 
-/// Calls `found` with each value of a field and its path.
-pub(super) fn find(
+/// Calls `on_match` with each value of a field and its path.
+pub(super) fn for_each_value_at(
     value: &Value,
     field: &str,
     path: Option<&Path<'_>>,
-    found: &mut dyn FnMut(&Value, &Path<'_>),
+    on_match: &mut dyn FnMut(&Value, &Path<'_>),
 ) {
     if value.is_null() {
         return;
     }
     if let ("", Some(path)) = (field, path) {
-        return found(value, path);
+        return on_match(value, path);
     }
-    let (name, key, rest) = split_step(field);
+    let (name, key, remaining_path) = split_first_path_step(field);
     let value = &value[name];
     let path = path.map_or(Path::root(name), |path| path.child(name));
     match key {
-        None => find(value, rest, Some(&path), found),
+        None => for_each_value_at(value, remaining_path, Some(&path), on_match),
         Some("") => {
             for (index, item) in items(value).iter().enumerate() {
-                find(item, rest, Some(&path.index(index)), found);
+                for_each_value_at(item, remaining_path, Some(&path.index(index)), on_match);
             }
         }
-        Some(wanted) => {
+        Some(pattern) => {
             for (key, value) in value.as_object().into_iter().flatten() {
-                let covers =
-                    |start: &str| key.starts_with(start) && !OBEYED_KEYS.contains(&key.as_str());
-                if wanted.strip_suffix('*').map_or(key == wanted, covers) {
-                    find(value, rest, Some(&path.key(key)), found);
+                let is_match = match pattern.strip_suffix('*') {
+                    Some(prefix) => {
+                        key.starts_with(prefix) && !KEYS_WITH_EFFECT.contains(&key.as_str())
+                    }
+                    None => key == pattern,
+                };
+                if is_match {
+                    for_each_value_at(value, remaining_path, Some(&path.key(key)), on_match);
                 }
             }
         }

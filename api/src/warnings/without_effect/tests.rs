@@ -6,22 +6,26 @@ use super::*;
 use crate::kinds::ALL;
 use crate::shape::Shape;
 
-fn kinds() -> impl Iterator<Item = &'static Resource> {
+fn built_in_kinds() -> impl Iterator<Item = &'static Resource> {
     ALL.iter().copied().flatten()
 }
 
-fn kind(name: &str) -> &'static Resource {
-    kinds().find(|kind| kind.kind == name).expect(name)
+fn kind_named(name: &str) -> &'static Resource {
+    built_in_kinds().find(|kind| kind.kind == name).expect(name)
 }
 
-fn shapes_of(place: &str) -> Vec<Shape> {
+fn shapes_of_kind_or_part(place: &str) -> Vec<Shape> {
     let mut shapes = Vec::new();
-    for (_, within, field) in PARTS.iter().filter(|(part, ..)| *part == place) {
-        shapes.extend(within.iter().flat_map(|it| shapes_of(it)).map(|it| shape_at(it, field)));
+    for (_, within, field) in SHARED_PARTS.iter().filter(|(part, ..)| *part == place) {
+        let outer_shapes = within.iter().flat_map(|outer| shapes_of_kind_or_part(outer));
+        shapes.extend(outer_shapes.map(|shape| shape_at(shape, field)));
     }
     if shapes.is_empty() {
-        let name = VARIANTS.iter().find(|it| it.0 == place).map_or(place, |it| it.1);
-        shapes.push(Shape::Struct(kind(name).behaviour.shape().unwrap()));
+        let name = KIND_VARIANTS
+            .iter()
+            .find(|variant| variant.0 == place)
+            .map_or(place, |variant| variant.1);
+        shapes.push(Shape::Struct(kind_named(name).behaviour.shape().unwrap()));
     }
     shapes
 }
@@ -31,7 +35,7 @@ fn shape_at(shape: Shape, field: &str) -> Shape {
         return shape;
     }
     let Shape::Struct(shape) = shape else { panic!("no struct has {field}") };
-    let (name, key, rest) = split_step(field);
+    let (name, key, rest) = split_first_path_step(field);
     match (shape.field(name).expect(field).shape(), key) {
         (Shape::List(item), Some("")) | (Shape::Map(item), Some(_)) => shape_at(item.shape(), rest),
         (shape, None) => shape_at(shape, rest),
@@ -41,11 +45,11 @@ fn shape_at(shape: Shape, field: &str) -> Shape {
 
 #[test]
 fn every_field_is_in_the_schema() {
-    for (places, fields, _) in FIELDS {
+    for (places, fields, _) in FIELDS_WITHOUT_EFFECT {
         let built_in = places.iter().filter(|place| !GATEWAY_KINDS.contains(place));
-        for shape in built_in.flat_map(|place| shapes_of(place)) {
+        for shape in built_in.flat_map(|place| shapes_of_kind_or_part(place)) {
             for field in *fields {
-                shape_at(shape, split_value(field).0);
+                shape_at(shape, split_path_and_value(field).0);
             }
         }
     }
@@ -54,7 +58,7 @@ fn every_field_is_in_the_schema() {
 #[test]
 fn the_manual_shows_the_list() {
     let page = include_str!("../../../../docs/reference/api.md");
-    let rows = FIELDS.iter().map(|(places, fields, outcome)| {
+    let rows = FIELDS_WITHOUT_EFFECT.iter().map(|(places, fields, outcome)| {
         format!("| {} | `{}` | {outcome} |\n", places.join(", "), fields.join("`, `"))
     });
     let table = format!("|---|---|---|\n{}\n", rows.collect::<String>());
@@ -62,7 +66,7 @@ fn the_manual_shows_the_list() {
 }
 
 #[test]
-fn use_draws_a_warning_and_defaults_do_not() {
+fn used_fields_cause_warnings_but_defaults_do_not() {
     let pod = json!({"spec": {"containers": [{"name": "c"}], "volumes": [{"name": "a", "nfs": {}}, {"name": "b", "fc": {}}]}});
     let cases = [
         (
@@ -93,17 +97,18 @@ fn use_draws_a_warning_and_defaults_do_not() {
         ("StorageClass", json!({"provisioner": "example.com/x", "mountOptions": ["a"]}), ""),
     ];
     for (name, mut object, expected) in cases {
-        kind(name).behaviour.default(&mut object);
-        let warnings = Warnings::about_write(kind(name), &object, None);
-        let fields =
-            warnings.iter().filter_map(|it| it.strip_prefix("nothing acts on ")?.split(':').next());
+        kind_named(name).behaviour.default(&mut object);
+        let warnings = Warnings::about_write(kind_named(name), &object, None);
+        let fields = warnings
+            .iter()
+            .filter_map(|warning| warning.strip_prefix("nothing acts on ")?.split(':').next());
         assert_eq!(fields.collect::<String>(), expected, "{object}");
-        assert!(Warnings::about_write(kind(name), &object, Some(&object)).is_empty());
+        assert!(Warnings::about_write(kind_named(name), &object, Some(&object)).is_empty());
     }
 }
 
 #[test]
-fn of_custom_kinds_only_the_gateway_api_draws_warnings() {
+fn only_gateway_api_custom_resources_cause_warnings() {
     let spec = json!({
         "parentRefs": [{"kind": "Gateway"}, {"kind": "Service"}],
         "listeners": [{"tls": {"options": {"skiff.dev/ingress-ca": "true"}}}, {"tls": {"options": {"a": "b"}}}],
@@ -118,13 +123,16 @@ fn of_custom_kinds_only_the_gateway_api_draws_warnings() {
         ("Pod", ""),
     ];
     for (name, expected) in cases {
-        let of = |version: &str| json!({"apiVersion": version, "kind": name, "spec": spec});
-        let object = of("gateway.networking.k8s.io/v1");
+        let object_in_version =
+            |version: &str| json!({"apiVersion": version, "kind": name, "spec": spec});
+        let object = object_in_version("gateway.networking.k8s.io/v1");
         let warnings = Warnings::about_custom_write(&object, None);
-        let starts = warnings.iter().filter_map(|it| it.split(':').next());
+        let starts = warnings.iter().filter_map(|warning| warning.split(':').next());
         assert_eq!(starts.collect::<String>(), expected);
         assert!(Warnings::about_custom_write(&object, Some(&object)).is_empty());
-        assert!(Warnings::about_custom_write(&of("example.com/v1"), None).is_empty());
+        assert!(
+            Warnings::about_custom_write(&object_in_version("example.com/v1"), None).is_empty()
+        );
     }
 }
 

@@ -22,26 +22,29 @@ pub(super) static PRINTER: Printer = Printer {
             spec["minReplicas"].as_i64().map_or_else(|| UNSET.to_owned(), |min| min.to_string());
         vec![
             table::name(object),
-            table::pair(reference, "kind", "name").into(),
-            metrics(object).into(),
+            table::join_fields_with_slash(reference, "kind", "name").into(),
+            format_metrics(object).into(),
             min.into(),
-            table::number(&spec["maxReplicas"]).to_string().into(),
-            table::number(&object["status"]["desiredReplicas"]).into(),
+            table::integer_or_zero(&spec["maxReplicas"]).to_string().into(),
+            table::integer_or_zero(&object["status"]["desiredReplicas"]).into(),
             table::age(object, now),
         ]
     },
 };
 
 /// Observed and target values of at most two metrics: `cpu: 10%/80%`.
-fn metrics(hpa: &Value) -> String {
+fn format_metrics(hpa: &Value) -> String {
     let observed = items(&hpa["status"]["currentMetrics"]);
     let specs = items(&hpa["spec"]["metrics"]);
-    let all: Vec<String> =
-        specs.iter().enumerate().map(|(at, spec)| metric(spec, observed.get(at))).collect();
-    table::some_of(&all, 2, NONE).replace(',', ", ")
+    let all: Vec<String> = specs
+        .iter()
+        .enumerate()
+        .map(|(index, spec)| format_metric(spec, observed.get(index)))
+        .collect();
+    table::join_at_most(&all, 2, NONE).replace(',', ", ")
 }
 
-fn metric(spec: &Value, observed: Option<&Value>) -> String {
+fn format_metric(spec: &Value, observed: Option<&Value>) -> String {
     let source = match table::text_or(&spec["type"], "") {
         "Resource" => "resource",
         "ContainerResource" => "containerResource",
@@ -51,10 +54,10 @@ fn metric(spec: &Value, observed: Option<&Value>) -> String {
         _ => return "<unknown type>".to_owned(),
     };
     let target = &spec[source]["target"];
-    let current = observed.map_or(&Value::Null, |o| &o[source]["current"]);
+    let current = observed.map_or(&Value::Null, |metric| &metric[source]["current"]);
     let label = table::text_or(&spec[source]["name"], "");
     let label = if label.is_empty() { String::new() } else { format!("{label}: ") };
-    let reading = |value: &Value, field: &str| match &value[field] {
+    let format_value = |value: &Value, field: &str| match &value[field] {
         Value::String(quantity) => quantity.clone(),
         Value::Number(percent) => format!("{percent}%"),
         _ => "<unknown>".to_owned(),
@@ -62,12 +65,12 @@ fn metric(spec: &Value, observed: Option<&Value>) -> String {
     for field in ["averageUtilization", "averageValue", "value"] {
         if !target[field].is_null() {
             // These two also come as plain values, so an average is marked.
-            let marked = field == "averageValue" && matches!(source, "object" | "external");
-            let average = if marked { " (avg)" } else { "" };
+            let needs_suffix = field == "averageValue" && matches!(source, "object" | "external");
+            let average = if needs_suffix { " (avg)" } else { "" };
             return format!(
                 "{label}{}/{}{average}",
-                reading(current, field),
-                reading(target, field)
+                format_value(current, field),
+                format_value(target, field)
             );
         }
     }

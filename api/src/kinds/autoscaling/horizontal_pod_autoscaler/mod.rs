@@ -15,7 +15,7 @@ use crate::catalogue::{Legacy, Part, Resource, Rules, Typed, Validate};
 use crate::field::{Errors, Path, SPEC, fill, list, or_default, text};
 use crate::kinds::core::pod::resources;
 use crate::meta::split_api_version;
-use crate::validation::lists::each;
+use crate::validation::lists::validate_each;
 use crate::validation::names;
 use crate::versions::convert::hpa;
 
@@ -29,7 +29,7 @@ pub(crate) const ENTRY: Resource = Resource {
     categories: &["all"],
     subresources: &[status("HorizontalPodAutoscaler", "autoscaling", "v2")],
     behaviour: &Typed::<v2::HorizontalPodAutoscaler> {
-        default: Some(default),
+        default: Some(set_defaults),
         rules: Rules::STATUS,
         printer: &columns::PRINTER,
         ..Typed::validated()
@@ -58,19 +58,19 @@ pub(super) const V1: Resource = Resource {
 
 /// Fills in a HorizontalPodAutoscaler. The default metric is 80% of the requested
 /// CPU.
-fn default(autoscaler: &mut HorizontalPodAutoscaler) {
+fn set_defaults(autoscaler: &mut HorizontalPodAutoscaler) {
     let spec = autoscaler.spec.get_or_insert_default();
     fill(&mut spec.min_replicas, 1);
     if spec.metrics.as_ref().is_none_or(Vec::is_empty) {
-        spec.metrics = Some(vec![cpu_metric(80)]);
+        spec.metrics = Some(vec![cpu_utilization_metric(80)]);
     }
     if let Some(behavior) = &mut spec.behavior {
-        scale_up(behavior.scale_up.get_or_insert_default());
-        scale_down(behavior.scale_down.get_or_insert_default());
+        set_scale_up_defaults(behavior.scale_up.get_or_insert_default());
+        set_scale_down_defaults(behavior.scale_down.get_or_insert_default());
     }
 }
 
-fn cpu_metric(percent: i32) -> MetricSpec {
+fn cpu_utilization_metric(percent: i32) -> MetricSpec {
     MetricSpec {
         type_: "Resource".to_owned(),
         resource: Some(ResourceMetricSource {
@@ -85,26 +85,26 @@ fn cpu_metric(percent: i32) -> MetricSpec {
     }
 }
 
-fn policy(kind: &str, value: i32) -> HPAScalingPolicy {
+fn scaling_policy(kind: &str, value: i32) -> HPAScalingPolicy {
     HPAScalingPolicy { type_: kind.to_owned(), value, period_seconds: 15 }
 }
 
-fn scale_up(rules: &mut HPAScalingRules) {
+fn set_scale_up_defaults(rules: &mut HPAScalingRules) {
     fill(&mut rules.stabilization_window_seconds, 0);
     fill(&mut rules.select_policy, "Max".to_owned());
-    fill(&mut rules.policies, vec![policy("Pods", 4), policy("Percent", 100)]);
+    fill(&mut rules.policies, vec![scaling_policy("Pods", 4), scaling_policy("Percent", 100)]);
 }
 
 /// Fills in the rules for scaling down. The controller has its own default for
 /// the stabilization window.
-fn scale_down(rules: &mut HPAScalingRules) {
+fn set_scale_down_defaults(rules: &mut HPAScalingRules) {
     fill(&mut rules.select_policy, "Max".to_owned());
-    fill(&mut rules.policies, vec![policy("Percent", 100)]);
+    fill(&mut rules.policies, vec![scaling_policy("Percent", 100)]);
 }
 
 impl Validate for HorizontalPodAutoscaler {
     fn validate(errors: &mut Errors, autoscaler: &Self) {
-        spec(errors, &or_default(&autoscaler.spec));
+        validate_spec(errors, &or_default(&autoscaler.spec));
     }
 
     fn validate_update(errors: &mut Errors, new: &Self, _: &Self, part: Part) {
@@ -114,33 +114,33 @@ impl Validate for HorizontalPodAutoscaler {
             errors.non_negative(&path.child("desiredReplicas"), status.desired_replicas);
             errors.counts(&path, &[("currentReplicas", status.current_replicas)]);
         } else {
-            spec(errors, &or_default(&new.spec));
+            validate_spec(errors, &or_default(&new.spec));
         }
     }
 }
 
-fn spec(errors: &mut Errors, spec: &HorizontalPodAutoscalerSpec) {
-    bounds(errors, spec.min_replicas, spec.max_replicas);
+fn validate_spec(errors: &mut Errors, spec: &HorizontalPodAutoscalerSpec) {
+    validate_replica_bounds(errors, spec.min_replicas, spec.max_replicas);
     let target = &spec.scale_target_ref;
-    reference(errors, target, &SPEC.child("scaleTargetRef"));
+    validate_object_reference(errors, target, &SPEC.child("scaleTargetRef"));
     let version = text(&target.api_version);
     if split_api_version(version).0.is_empty() && target.kind != "ReplicationController" {
         let detail = "apiVersion must specify API group";
         errors.invalid(&SPEC.child("scaleTargetRef.apiVersion"), version, detail);
     }
-    each(errors, list(&spec.metrics), &SPEC.child("metrics"), metric_spec);
+    validate_each(errors, list(&spec.metrics), &SPEC.child("metrics"), validate_metric);
     if let Some(behavior) = &spec.behavior {
         let path = SPEC.child("behavior");
         for (field, rules) in [("scaleUp", &behavior.scale_up), ("scaleDown", &behavior.scale_down)]
         {
             if let Some(rules) = rules {
-                scaling_rules(errors, rules, &path.child(field));
+                validate_scaling_rules(errors, rules, &path.child(field));
             }
         }
     }
 }
 
-fn bounds(errors: &mut Errors, min: Option<i32>, max: i32) {
+fn validate_replica_bounds(errors: &mut Errors, min: Option<i32>, max: i32) {
     if let Some(min) = min
         && min < 1
     {
@@ -156,7 +156,11 @@ fn bounds(errors: &mut Errors, min: Option<i32>, max: i32) {
     }
 }
 
-fn reference(errors: &mut Errors, object: &CrossVersionObjectReference, path: &Path<'_>) {
+fn validate_object_reference(
+    errors: &mut Errors,
+    object: &CrossVersionObjectReference,
+    path: &Path<'_>,
+) {
     errors.required_format(&path.child("kind"), &object.kind, names::path_segment);
     errors.required_format(&path.child("name"), &object.name, names::path_segment);
     let version = text(&object.api_version);
@@ -166,7 +170,7 @@ fn reference(errors: &mut Errors, object: &CrossVersionObjectReference, path: &P
     }
 }
 
-fn metric_spec(errors: &mut Errors, metric: &MetricSpec, path: &Path<'_>) {
+fn validate_metric(errors: &mut Errors, metric: &MetricSpec, path: &Path<'_>) {
     let kinds = ["ContainerResource", "External", "Object", "Pods", "Resource"];
     let kind = metric.type_.as_str();
     if kind.is_empty() {
@@ -185,45 +189,46 @@ fn metric_spec(errors: &mut Errors, metric: &MetricSpec, path: &Path<'_>) {
             metric.container_resource.as_ref().map(|source| &source.target),
         ),
     ];
-    let mut given = sources.into_iter().filter_map(|(kind, field, it)| Some((kind, field, it?)));
+    let mut given =
+        sources.into_iter().filter_map(|(kind, field, target)| Some((kind, field, target?)));
     if let Some((kind, field, target)) = given.next() {
         let path = path.child(field);
-        first_source(errors, metric, &path);
-        metric_target(errors, target, kind, &path.child("target"));
+        validate_first_metric_source(errors, metric, &path);
+        validate_metric_target(errors, target, kind, &path.child("target"));
     }
-    let several = given.next().is_some();
+    let has_several_sources = given.next().is_some();
     for (source_kind, field, target) in sources {
         let path = path.child(field);
         if source_kind == kind && target.is_none() {
             errors.required(&path, "must populate information for the given metric source");
-        } else if source_kind != kind && target.is_some() && several {
+        } else if source_kind != kind && target.is_some() && has_several_sources {
             errors.forbidden(&path, "must populate the given metric source only");
         }
     }
 }
 
 /// Checks the names in the first source that a metric has.
-fn first_source(errors: &mut Errors, metric: &MetricSpec, path: &Path<'_>) {
+fn validate_first_metric_source(errors: &mut Errors, metric: &MetricSpec, path: &Path<'_>) {
     if let Some(source) = &metric.object {
-        reference(errors, &source.described_object, &path.child("describedObject"));
-        metric_name(errors, &source.metric, path);
+        validate_object_reference(errors, &source.described_object, &path.child("describedObject"));
+        validate_metric_name(errors, &source.metric, path);
     } else if let Some(source) = &metric.external {
-        metric_name(errors, &source.metric, path);
+        validate_metric_name(errors, &source.metric, path);
     } else if let Some(source) = &metric.pods {
-        metric_name(errors, &source.metric, path);
+        validate_metric_name(errors, &source.metric, path);
     } else if let Some(source) = &metric.resource {
         errors.non_empty(&source.name, &path.child("name"));
     } else if let Some(source) = &metric.container_resource {
         match source.name.as_str() {
             "" => errors.required(&path.child("name"), "must specify a resource name"),
-            name => resources::container_resource(errors, name, &path.child("name")),
+            name => resources::validate_container_resource_name(errors, name, &path.child("name")),
         }
         errors.required_format(&path.child("container"), &source.container, names::dns1123_label);
     }
 }
 
 /// Checks the name of a metric, which is part of a path.
-fn metric_name(errors: &mut Errors, metric: &MetricIdentifier, path: &Path<'_>) {
+fn validate_metric_name(errors: &mut Errors, metric: &MetricIdentifier, path: &Path<'_>) {
     let path = path.child("metric.name");
     if metric.name.is_empty() {
         errors.required(&path, "must specify a metric name");
@@ -232,7 +237,12 @@ fn metric_name(errors: &mut Errors, metric: &MetricIdentifier, path: &Path<'_>) 
     }
 }
 
-fn metric_target(errors: &mut Errors, target: &MetricTarget, kind: &str, path: &Path<'_>) {
+fn validate_metric_target(
+    errors: &mut Errors,
+    target: &MetricTarget,
+    source_kind: &str,
+    path: &Path<'_>,
+) {
     let kinds = ["AverageValue", "Utilization", "Value"];
     let target_kind = target.type_.as_str();
     if target_kind.is_empty() {
@@ -254,28 +264,30 @@ fn metric_target(errors: &mut Errors, target: &MetricTarget, kind: &str, path: &
     {
         errors.invalid(&path.child("averageUtilization"), percent, "must be greater than 0");
     }
-    let average = path.child("averageValue");
-    let has_value = (target.value.is_some(), target.average_value.is_some());
-    match (kind, target.average_utilization.is_some(), has_value) {
-        ("Resource" | "ContainerResource", false, (_, false)) => {
+    let average_value_path = path.child("averageValue");
+    let has_value = target.value.is_some();
+    let has_average_value = target.average_value.is_some();
+    let has_utilization = target.average_utilization.is_some();
+    match source_kind {
+        "Resource" | "ContainerResource" if !has_utilization && !has_average_value => {
             let detail = "must set either a target raw value or a target utilization";
             errors.required(&path.child("averageUtilization"), detail);
         }
-        ("Resource" | "ContainerResource", true, (_, true)) => {
+        "Resource" | "ContainerResource" if has_utilization && has_average_value => {
             let detail = "may not set both a target raw value and a target utilization";
-            errors.forbidden(&average, detail);
+            errors.forbidden(&average_value_path, detail);
         }
-        ("Pods", _, (_, false)) => {
-            errors.required(&average, "must specify a positive target averageValue");
+        "Pods" if !has_average_value => {
+            errors.required(&average_value_path, "must specify a positive target averageValue");
         }
-        ("Object", _, (false, false)) => {
-            errors.required(&average, "must set either a target value or averageValue");
+        "Object" if !has_value && !has_average_value => {
+            errors.required(&average_value_path, "must set either a target value or averageValue");
         }
-        ("External", _, (false, false)) => {
+        "External" if !has_value && !has_average_value => {
             let detail = "must set either a target value for metric or a per-pod target";
-            errors.required(&average, detail);
+            errors.required(&average_value_path, detail);
         }
-        ("External", _, (true, true)) => {
+        "External" if has_value && has_average_value => {
             let detail = "may not set both a target value for metric and a per-pod target";
             errors.forbidden(&path.child("value"), detail);
         }
@@ -283,18 +295,22 @@ fn metric_target(errors: &mut Errors, target: &MetricTarget, kind: &str, path: &
     }
 }
 
-fn scaling_rules(errors: &mut Errors, rules: &HPAScalingRules, path: &Path<'_>) {
-    const MAX_SECONDS: i32 = 3600;
-    const MAX_PERIOD: i32 = 1800;
+fn validate_scaling_rules(errors: &mut Errors, rules: &HPAScalingRules, path: &Path<'_>) {
+    const MAX_WINDOW_SECONDS: i32 = 3600;
+    const MAX_PERIOD_SECONDS: i32 = 1800;
     if let Some(seconds) = rules.stabilization_window_seconds {
         let path = path.child("stabilizationWindowSeconds");
         errors.non_negative(&path, seconds);
-        if seconds > MAX_SECONDS {
-            errors.invalid(&path, seconds, format!("must be less than or equal to {MAX_SECONDS}"));
+        if seconds > MAX_WINDOW_SECONDS {
+            errors.invalid(
+                &path,
+                seconds,
+                format!("must be less than or equal to {MAX_WINDOW_SECONDS}"),
+            );
         }
     }
     if let Some(tolerance) = &rules.tolerance {
-        resources::non_negative(errors, tolerance, &path.child("tolerance"));
+        resources::validate_non_negative_quantity(errors, tolerance, &path.child("tolerance"));
     }
     let select = rules.select_policy.as_deref();
     errors.one_of(&path.child("selectPolicy"), select, &["Disabled", "Max", "Min"]);
@@ -311,8 +327,8 @@ fn scaling_rules(errors: &mut Errors, rules: &HPAScalingRules, path: &Path<'_>) 
                 errors.invalid(&path.child(field), number, "must be greater than zero");
             }
         }
-        if policy.period_seconds > MAX_PERIOD {
-            let detail = format!("must be less than or equal to {MAX_PERIOD}");
+        if policy.period_seconds > MAX_PERIOD_SECONDS {
+            let detail = format!("must be less than or equal to {MAX_PERIOD_SECONDS}");
             errors.invalid(&path.child("periodSeconds"), policy.period_seconds, detail);
         }
     }
@@ -329,9 +345,9 @@ mod tests {
     fn validation() {
         let kind = Kind::<HorizontalPodAutoscaler> {
             minimal: json!({"metadata": {"name": "h", "namespace": "dev"}, "spec": {"maxReplicas": 5, "scaleTargetRef": {"apiVersion": "apps/v1", "kind": "Deployment", "name": "web"}}}),
-            default,
+            default: set_defaults,
         };
-        kind.creates(&[
+        kind.assert_create_cases(&[
             ("/spec/maxReplicas", json!(0), &["spec.maxReplicas: Invalid: must be greater than 0", "spec.maxReplicas: Invalid: must be greater than or equal to `minReplicas`"]),
             ("/spec/scaleTargetRef", json!({"apiVersion": "a/v1"}), &["spec.scaleTargetRef.kind: Required", "spec.scaleTargetRef.name: Required"]),
             ("/spec/metrics", json!([{"type": "Pods"}]), &["spec.metrics[0].pods: Required: must populate information for the given metric source"]),
@@ -367,7 +383,7 @@ mod tests {
             ("/spec/behavior", json!({"scaleDown": {"tolerance": "-1"}}), &["spec.behavior.scaleDown.tolerance: Invalid"]),
             ("/spec/behavior", json!({"scaleUp": {"stabilizationWindowSeconds": 4000}}), &["spec.behavior.scaleUp.stabilizationWindowSeconds: Invalid: must be less than or equal to 3600"]),
         ]);
-        kind.updates(
+        kind.assert_update_cases(
             Part::Main,
             &[(
                 "/spec/minReplicas",

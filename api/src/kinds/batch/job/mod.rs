@@ -15,7 +15,7 @@ use super::BATCH;
 use crate::catalogue::{Part, Resource, Rules, Typed, Validate, subresources};
 use crate::field::{Errors, IMMUTABLE, Path, SPEC, fill, json, or_default, text};
 use crate::meta::{is_deleting, parse_time};
-use crate::table::template::{templated, with_template};
+use crate::table::template::{append_template_cells, templated};
 use crate::table::{self, Column, Printer};
 use crate::validation::meta::{label_selector, selector_matches};
 use crate::validation::names;
@@ -30,8 +30,8 @@ pub(crate) const ENTRY: Resource = Resource {
     categories: &["all"],
     subresources: &[subresources::status("Job", "batch", "v1")],
     behaviour: &Typed::<Job> {
-        default: Some(default),
-        prepare: Some(prepare),
+        default: Some(set_defaults),
+        prepare: Some(generate_selector_and_labels),
         rules: Rules::FULL,
         printer: &PRINTER,
         selectable: &["status.successful"],
@@ -40,7 +40,7 @@ pub(crate) const ENTRY: Resource = Resource {
     ..BATCH
 };
 
-fn default(job: &mut Job) {
+fn set_defaults(job: &mut Job) {
     let spec = job.spec.get_or_insert_default();
     // A job without both runs one pod; one with a parallelism only is a work
     // queue, which ends when any pod succeeds.
@@ -53,9 +53,10 @@ fn default(job: &mut Job) {
     fill(&mut spec.completion_mode, "NonIndexed".to_owned());
     fill(&mut spec.suspend, false);
     fill(&mut spec.manual_selector, false);
-    let replace = if spec.pod_failure_policy.is_some() { "Failed" } else { "TerminatingOrFailed" };
-    fill(&mut spec.pod_replacement_policy, replace.to_owned());
-    spec::default(spec);
+    let replacement_policy =
+        if spec.pod_failure_policy.is_some() { "Failed" } else { "TerminatingOrFailed" };
+    fill(&mut spec.pod_replacement_policy, replacement_policy.to_owned());
+    spec::set_shared_defaults(spec);
     let labels = spec.template.metadata.as_ref().and_then(|meta| meta.labels.clone());
     if job.metadata.labels.as_ref().is_none_or(|labels| labels.is_empty()) && labels.is_some() {
         job.metadata.labels = labels;
@@ -64,21 +65,20 @@ fn default(job: &mut Job) {
 
 /// Sets selector and template labels of a new Job from its UID, so that it selects
 /// only its own pods. A manual selector is kept.
-fn prepare(job: &mut Job) {
-    let (Some(name), Some(uid)) = (job.metadata.name.clone(), job.metadata.uid.clone()) else {
-        return;
-    };
+fn generate_selector_and_labels(job: &mut Job) {
+    let Some(name) = job.metadata.name.clone() else { return };
+    let Some(uid) = job.metadata.uid.clone() else { return };
     let Some(spec) = job.spec.as_mut().filter(|spec| spec.manual_selector != Some(true)) else {
         return;
     };
     let labels = spec.template.metadata.get_or_insert_default().labels.get_or_insert_default();
-    for (key, value) in generated_labels(&name, &uid) {
+    for (key, value) in generated_pod_labels(&name, &uid) {
         labels.entry(key.to_owned()).or_insert_with(|| value.to_owned());
     }
     let selector = spec.selector.get_or_insert_with(LabelSelector::default);
-    let wanted = selector.match_labels.get_or_insert_default();
+    let match_labels = selector.match_labels.get_or_insert_default();
     let labels = labels.clone();
-    wanted.entry("batch.kubernetes.io/controller-uid".to_owned()).or_insert(uid);
+    match_labels.entry("batch.kubernetes.io/controller-uid".to_owned()).or_insert(uid);
     // As `default` does, which ran before these labels were there.
     if job.metadata.labels.as_ref().is_none_or(|labels| labels.is_empty()) {
         job.metadata.labels = Some(labels);
@@ -88,21 +88,21 @@ fn prepare(job: &mut Job) {
 impl Validate for Job {
     fn validate(errors: &mut Errors, job: &Self) {
         let spec = or_default(&job.spec);
-        spec::validate(errors, &spec, &SPEC);
-        selector(errors, &spec);
+        spec::validate_job_spec(errors, &spec, &SPEC);
+        validate_selector(errors, &spec);
         if spec.manual_selector != Some(true) {
-            errors.portability(|errors| generated_selector(errors, job, &spec));
+            errors.portability(|errors| validate_generated_selector(errors, job, &spec));
         }
         if spec.completion_mode.as_deref() == Some("Indexed")
             && let Some(completions @ 1..) = spec.completions
         {
             // The name of a pod's host is the job's with the index.
             let host = format!("{}-{}", text(&job.metadata.name), completions - 1);
-            let name = Path::root("metadata.name");
+            let name_path = Path::root("metadata.name");
             if !names::dns1123_label(&host).is_empty() {
                 let detail = format!("will not able to create pod with invalid DNS label: {host}");
                 errors.portability(|errors| {
-                    errors.invalid(&name, text(&job.metadata.name), detail);
+                    errors.invalid(&name_path, text(&job.metadata.name), detail);
                 });
             }
         }
@@ -112,7 +112,7 @@ impl Validate for Job {
     /// immutable.
     fn validate_update(errors: &mut Errors, new: &Self, old: &Self, part: Part) {
         if part == Part::Status {
-            return status::validate_update(errors, new, old);
+            return status::validate_status_update(errors, new, old);
         }
         Self::validate(errors, new);
         let was_suspended = old.spec.as_ref().is_some_and(|spec| spec.suspend == Some(true));
@@ -133,7 +133,7 @@ impl Validate for Job {
         }
         errors.immutable(&SPEC.child("selector"), &new.selector, &old.selector);
         if new.template != old.template
-            && !(was_suspended && !started && only_scheduling_differs(&new, &old))
+            && !(was_suspended && !started && only_scheduling_fields_differ(&new, &old))
         {
             errors.invalid(&SPEC.child("template"), json(&new.template), IMMUTABLE);
         }
@@ -149,45 +149,46 @@ impl Validate for Job {
 
 /// Whether two templates differ only in scheduling fields, which can change until
 /// a Job starts for the first time.
-fn only_scheduling_differs(new: &JobSpec, old: &JobSpec) -> bool {
-    let mut rest = new.template.clone();
-    if let (Some(rest), Some(old)) = (&mut rest.spec, &old.template.spec) {
-        rest.node_selector.clone_from(&old.node_selector);
-        let of_pods = |spec: &PodSpec| Affinity {
+fn only_scheduling_fields_differ(new: &JobSpec, old: &JobSpec) -> bool {
+    // Undo the allowed changes. Any difference that remains is not allowed.
+    let mut reverted = new.template.clone();
+    if let (Some(pod), Some(old_pod)) = (&mut reverted.spec, &old.template.spec) {
+        pod.node_selector.clone_from(&old_pod.node_selector);
+        let without_node_affinity = |spec: &PodSpec| Affinity {
             node_affinity: None,
             ..spec.affinity.clone().unwrap_or_default()
         };
-        if of_pods(rest) == of_pods(old) {
-            rest.affinity.clone_from(&old.affinity);
+        if without_node_affinity(pod) == without_node_affinity(old_pod) {
+            pod.affinity.clone_from(&old_pod.affinity);
         }
-        rest.tolerations.clone_from(&old.tolerations);
-        rest.scheduling_gates.clone_from(&old.scheduling_gates);
+        pod.tolerations.clone_from(&old_pod.tolerations);
+        pod.scheduling_gates.clone_from(&old_pod.scheduling_gates);
     }
-    if let (Some(rest), Some(old)) = (&mut rest.metadata, &old.template.metadata) {
-        rest.labels.clone_from(&old.labels);
-        rest.annotations.clone_from(&old.annotations);
+    if let (Some(metadata), Some(old_metadata)) = (&mut reverted.metadata, &old.template.metadata) {
+        metadata.labels.clone_from(&old_metadata.labels);
+        metadata.annotations.clone_from(&old_metadata.annotations);
     }
-    rest == old.template
+    reverted == old.template
 }
 
 /// Checks the selector, which is generated before validation.
-fn selector(errors: &mut Errors, spec: &JobSpec) {
+fn validate_selector(errors: &mut Errors, spec: &JobSpec) {
     let path = SPEC.child("selector");
     let Some(selector) = &spec.selector else {
         errors.required(&path, "");
         return;
     };
-    let before = errors.len();
+    let error_count_before = errors.len();
     label_selector(errors, Some(selector), &path);
     let labels = spec.template.metadata.as_ref().map(|meta| or_default(&meta.labels));
     let labels = labels.unwrap_or_default();
-    if errors.len() == before && !selector_matches(selector, &labels) {
+    if errors.len() == error_count_before && !selector_matches(selector, &labels) {
         let path = SPEC.child("template.metadata.labels");
         errors.invalid(&path, json(&*labels), "`selector` does not match template `labels`");
     }
 }
 
-fn generated_labels<'a>(name: &'a str, uid: &'a str) -> [(&'static str, &'a str); 4] {
+fn generated_pod_labels<'a>(name: &'a str, uid: &'a str) -> [(&'static str, &'a str); 4] {
     [
         ("controller-uid", uid),
         ("job-name", name),
@@ -198,9 +199,10 @@ fn generated_labels<'a>(name: &'a str, uid: &'a str) -> [(&'static str, &'a str)
 
 /// Refuses labels and selectors that contradict the generated ones, as those of an exported
 /// Job do. They would select the pods of another Job.
-fn generated_selector(errors: &mut Errors, job: &Job, spec: &JobSpec) {
-    let (Some(selector), Some(uid)) = (&spec.selector, &job.metadata.uid) else { return };
-    let generated = generated_labels(text(&job.metadata.name), uid);
+fn validate_generated_selector(errors: &mut Errors, job: &Job, spec: &JobSpec) {
+    let Some(selector) = &spec.selector else { return };
+    let Some(uid) = &job.metadata.uid else { return };
+    let generated = generated_pod_labels(text(&job.metadata.name), uid);
     let meta = or_default(&spec.template.metadata);
     let labels = or_default(&meta.labels);
     let path = SPEC.child("template.metadata.labels");
@@ -228,42 +230,43 @@ static PRINTER: Printer = Printer {
     row: |object, now| {
         let cells = vec![
             table::name(object),
-            job_status(object).into(),
-            completions(object).into(),
-            duration(object, now).into(),
+            job_status_text(object).into(),
+            format_completions(object).into(),
+            format_run_duration(object, now).into(),
             table::age(object, now),
         ];
-        with_template(cells, &object["spec"])
+        append_template_cells(cells, &object["spec"])
     },
 };
 
-fn job_status(job: &Value) -> &'static str {
-    if table::holds(job, "Complete") {
+fn job_status_text(job: &Value) -> &'static str {
+    if table::is_condition_true(job, "Complete") {
         "Complete"
-    } else if table::holds(job, "Failed") {
+    } else if table::is_condition_true(job, "Failed") {
         "Failed"
     } else if is_deleting(job) {
         "Terminating"
     } else {
         let ongoing = ["Suspended", "FailureTarget", "SuccessCriteriaMet"];
-        ongoing.into_iter().find(|type_| table::holds(job, type_)).unwrap_or("Running")
+        ongoing.into_iter().find(|type_| table::is_condition_true(job, type_)).unwrap_or("Running")
     }
 }
 
-fn completions(job: &Value) -> String {
-    let succeeded = table::number(&job["status"]["succeeded"]);
-    match (job["spec"]["completions"].as_i64(), table::number(&job["spec"]["parallelism"])) {
+fn format_completions(job: &Value) -> String {
+    let succeeded = table::integer_or_zero(&job["status"]["succeeded"]);
+    match (job["spec"]["completions"].as_i64(), table::integer_or_zero(&job["spec"]["parallelism"]))
+    {
         (Some(completions), _) => format!("{succeeded}/{completions}"),
         (None, parallelism @ 2..) => format!("{succeeded}/1 of {parallelism}"),
         (None, _) => format!("{succeeded}/1"),
     }
 }
 
-fn duration(job: &Value, now: Timestamp) -> String {
+fn format_run_duration(job: &Value, now: Timestamp) -> String {
     let status = &job["status"];
     if status["startTime"].is_null() {
         return String::new();
     }
     let end = status["completionTime"].as_str().and_then(parse_time).unwrap_or(now);
-    table::since(&status["startTime"], end)
+    table::format_time_since(&status["startTime"], end)
 }

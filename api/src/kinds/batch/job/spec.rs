@@ -14,31 +14,31 @@ const INDEXED_MAX_PARALLELISM: i32 = 100_000;
 const MAX_FAILED_INDEXES: i32 = 100_000;
 /// Number of completions above which a job with limits per index has lower ones.
 const MANY_COMPLETIONS: i32 = 100_000;
-const MAX_OF_MANY: i32 = 10_000;
+const LIMIT_WITH_MANY_COMPLETIONS: i32 = 10_000;
 
 /// Sets the defaults that Jobs and their templates share.
-pub(crate) fn default(spec: &mut JobSpec) {
+pub(crate) fn set_shared_defaults(spec: &mut JobSpec) {
     for rule in spec.pod_failure_policy.iter_mut().flat_map(|policy| &mut policy.rules) {
         for pattern in rule.on_pod_conditions.iter_mut().flatten() {
             fill_text(&mut pattern.status, "True");
         }
     }
-    defaults::pod_template(&mut spec.template);
+    defaults::fill_pod_template(&mut spec.template);
 }
 
-pub(crate) fn validate(errors: &mut Errors, spec: &JobSpec, path: &Path<'_>) {
-    numbers(errors, spec, path);
+pub(crate) fn validate_job_spec(errors: &mut Errors, spec: &JobSpec, path: &Path<'_>) {
+    validate_non_negative_numbers(errors, spec, path);
     let mode = spec.completion_mode.as_deref();
     errors.one_of(&path.child("completionMode"), mode, &["Indexed", "NonIndexed"]);
     // A failure policy judges only pods that have ended.
-    let replaced: &[&str] = match &spec.pod_failure_policy {
+    let allowed_replacement_policies: &[&str] = match &spec.pod_failure_policy {
         Some(_) => &["Failed"],
         None => &["Failed", "TerminatingOrFailed"],
     };
     let replacement = spec.pod_replacement_policy.as_deref();
-    errors.one_of(&path.child("podReplacementPolicy"), replacement, replaced);
+    errors.one_of(&path.child("podReplacementPolicy"), replacement, allowed_replacement_policies);
     if mode == Some("Indexed") {
-        indexed(errors, spec, path);
+        validate_indexed_job(errors, spec, path);
     } else if matches!(mode, None | Some("NonIndexed")) {
         for (field, limit) in [
             ("backoffLimitPerIndex", spec.backoff_limit_per_index),
@@ -72,19 +72,19 @@ pub(crate) fn validate(errors: &mut Errors, spec: &JobSpec, path: &Path<'_>) {
             let detail = "only \"Never\" is supported when podFailurePolicy is specified";
             errors.invalid(&path, policy, detail);
         }
-        failure_policy(errors, spec, failures, &path.child("podFailurePolicy"));
+        validate_pod_failure_policy(errors, spec, failures, &path.child("podFailurePolicy"));
     }
     if let Some(success) = &spec.success_policy {
         let path = path.child("successPolicy");
         if mode != Some("Indexed") {
             errors.invalid(&path, json(success), "requires indexed completion mode");
         } else {
-            success_policy(errors, spec.completions, success, &path);
+            validate_success_policy(errors, spec.completions, success, &path);
         }
     }
 }
 
-fn numbers(errors: &mut Errors, spec: &JobSpec, path: &Path<'_>) {
+fn validate_non_negative_numbers(errors: &mut Errors, spec: &JobSpec, path: &Path<'_>) {
     errors.counts(
         path,
         &[
@@ -100,7 +100,7 @@ fn numbers(errors: &mut Errors, spec: &JobSpec, path: &Path<'_>) {
     errors.non_negative(&path.child("activeDeadlineSeconds"), seconds);
 }
 
-fn indexed(errors: &mut Errors, spec: &JobSpec, path: &Path<'_>) {
+fn validate_indexed_job(errors: &mut Errors, spec: &JobSpec, path: &Path<'_>) {
     let Some(completions) = spec.completions else {
         let detail = "when completion mode is Indexed";
         errors.required(&path.child("completions"), detail);
@@ -117,19 +117,24 @@ fn indexed(errors: &mut Errors, spec: &JobSpec, path: &Path<'_>) {
         let detail = "must be less than or equal to completions";
         errors.invalid(&path.child("maxFailedIndexes"), failed, detail);
     }
-    let mut at_most = |field: &str, number: Option<i32>, max: i32, condition: &str| {
+    let mut check_at_most = |field: &str, number: Option<i32>, max: i32, condition: &str| {
         if let Some(number) = number.filter(|number| *number > max) {
             let detail = format!("must be less than or equal to {max}{condition}");
             errors.invalid(&path.child(field), number, detail);
         }
     };
-    at_most("maxFailedIndexes", spec.max_failed_indexes, MAX_FAILED_INDEXES, "");
+    check_at_most("maxFailedIndexes", spec.max_failed_indexes, MAX_FAILED_INDEXES, "");
     if completions > MANY_COMPLETIONS && spec.backoff_limit_per_index.is_some() {
         let condition = format!(
             " when completions are above {MANY_COMPLETIONS} and used with backoff limit per index"
         );
-        at_most("parallelism", spec.parallelism, MAX_OF_MANY, &condition);
-        at_most("maxFailedIndexes", spec.max_failed_indexes, MAX_OF_MANY, &condition);
+        check_at_most("parallelism", spec.parallelism, LIMIT_WITH_MANY_COMPLETIONS, &condition);
+        check_at_most(
+            "maxFailedIndexes",
+            spec.max_failed_indexes,
+            LIMIT_WITH_MANY_COMPLETIONS,
+            &condition,
+        );
         if spec.max_failed_indexes.is_none() {
             let detail = format!("must be specified when completions is above {MANY_COMPLETIONS}");
             errors.required(&path.child("maxFailedIndexes"), detail);
@@ -137,19 +142,29 @@ fn indexed(errors: &mut Errors, spec: &JobSpec, path: &Path<'_>) {
     }
 }
 
-fn failure_policy(errors: &mut Errors, spec: &JobSpec, policy: &PodFailurePolicy, path: &Path<'_>) {
+fn validate_pod_failure_policy(
+    errors: &mut Errors,
+    spec: &JobSpec,
+    policy: &PodFailurePolicy,
+    path: &Path<'_>,
+) {
     const MAX_RULES: usize = 20;
     let path = path.child("rules");
     errors.max_items(&path, policy.rules.len(), MAX_RULES);
     for (index, rule) in policy.rules.iter().enumerate() {
-        failure_rule(errors, spec, rule, &path.index(index));
+        validate_pod_failure_rule(errors, spec, rule, &path.index(index));
     }
 }
 
 /// Greatest number of conditions in a rule.
-const MAX_PATTERNS: usize = 20;
+const MAX_CONDITION_PATTERNS: usize = 20;
 
-fn failure_rule(errors: &mut Errors, spec: &JobSpec, rule: &PodFailurePolicyRule, path: &Path<'_>) {
+fn validate_pod_failure_rule(
+    errors: &mut Errors,
+    spec: &JobSpec,
+    rule: &PodFailurePolicyRule,
+    path: &Path<'_>,
+) {
     let action = rule.action.as_str();
     let actions = ["Count", "FailIndex", "FailJob", "Ignore"];
     errors.required_one_of(&path.child("action"), Some(action), &actions);
@@ -172,22 +187,22 @@ fn failure_rule(errors: &mut Errors, spec: &JobSpec, rule: &PodFailurePolicyRule
     if let Some(codes) = &rule.on_exit_codes {
         let path = path.child("onExitCodes");
         errors.required_one_of(&path.child("operator"), Some(&codes.operator), &["In", "NotIn"]);
-        let values = path.child("values");
+        let values_path = path.child("values");
         if codes.values.is_empty() {
-            errors.invalid(&values, json(&codes.values), "at least one value is required");
+            errors.invalid(&values_path, json(&codes.values), "at least one value is required");
         }
-        errors.max_items(&values, codes.values.len(), 255);
+        errors.max_items(&values_path, codes.values.len(), 255);
         if !codes.values.is_sorted() {
-            errors.invalid(&values, json(&codes.values), "must be ordered");
+            errors.invalid(&values_path, json(&codes.values), "must be ordered");
         }
         let mut seen = HashSet::new();
         for (index, code) in codes.values.iter().enumerate() {
             if codes.operator == "In" && *code == 0 {
                 let detail = "must not be 0 for the In operator";
-                errors.invalid(&values.index(index), 0, detail);
+                errors.invalid(&values_path.index(index), 0, detail);
             }
             if !seen.insert(*code) {
-                errors.duplicate(&values.index(index), *code);
+                errors.duplicate(&values_path.index(index), *code);
             }
         }
         if let Some(name) = codes.container_name.as_deref() {
@@ -201,7 +216,7 @@ fn failure_rule(errors: &mut Errors, spec: &JobSpec, rule: &PodFailurePolicyRule
         }
     }
     let path = path.child("onPodConditions");
-    errors.max_items(&path, conditions.len(), MAX_PATTERNS);
+    errors.max_items(&path, conditions.len(), MAX_CONDITION_PATTERNS);
     for (index, pattern) in conditions.iter().enumerate() {
         let path = path.index(index);
         let kind = pattern.type_.as_str();
@@ -211,7 +226,7 @@ fn failure_rule(errors: &mut Errors, spec: &JobSpec, rule: &PodFailurePolicyRule
     }
 }
 
-fn success_policy(
+fn validate_success_policy(
     errors: &mut Errors,
     completions: Option<i32>,
     policy: &SuccessPolicy,
@@ -232,13 +247,16 @@ fn success_policy(
             let detail = "at least one of succeededCount or succeededIndexes must be specified";
             errors.required(&path, detail);
         }
-        let mut most = (completions, "the number of specified completions");
+        let mut max_count = completions;
+        let mut max_count_origin = "the number of specified completions";
         if let Some(text) = &rule.succeeded_indexes {
             let path = path.child("succeededIndexes");
             errors.max_bytes(&path, text.len(), MAX_INDEXES_TEXT);
             match indexes::check(text, completions) {
                 Ok(count) => {
-                    most = (count, "the number of indexes in the specified succeededIndexes field");
+                    max_count = count;
+                    max_count_origin =
+                        "the number of indexes in the specified succeededIndexes field";
                 }
                 Err(error) => {
                     let detail = format!("error parsing succeededIndexes: {error}");
@@ -249,8 +267,9 @@ fn success_policy(
         if let Some(count) = rule.succeeded_count {
             let path = path.child("succeededCount");
             errors.non_negative(&path, count);
-            if count > most.0 {
-                let detail = format!("must be less than or equal to {} ({})", most.0, most.1);
+            if count > max_count {
+                let detail =
+                    format!("must be less than or equal to {max_count} ({max_count_origin})");
                 errors.invalid(&path, count, detail);
             }
         }

@@ -14,7 +14,7 @@ use crate::field::{Errors, Path, json, list, or_default, text};
 use crate::indexes::{self, Indexes};
 
 /// Checks an update of the status.
-pub(super) fn validate_update(errors: &mut Errors, job: &Job, old_job: &Job) {
+pub(super) fn validate_status_update(errors: &mut Errors, job: &Job, old_job: &Job) {
     let path = Path::root("status");
     let new = &*or_default(&job.status);
     let old = &*or_default(&old_job.status);
@@ -28,42 +28,42 @@ pub(super) fn validate_update(errors: &mut Errors, job: &Job, old_job: &Job) {
             ("terminating", new.terminating),
         ],
     );
-    uncounted(errors, new, &path.child("uncountedTerminatedPods"));
-    conditions(errors, new, old, &path.child("conditions"));
-    times(errors, job, new, old, &path);
+    validate_uncounted_pods(errors, new, &path.child("uncountedTerminatedPods"));
+    validate_condition_changes(errors, new, old, &path.child("conditions"));
+    validate_start_and_completion_time(errors, job, new, old, &path);
     if is_finished(new) {
         let count = |count: Option<i32>| count.unwrap_or_default();
-        let finishes = !is_finished(old);
+        let becomes_finished = !is_finished(old);
         for (field, new, old) in
             [("active", new.active, old.active), ("terminating", new.terminating, old.terminating)]
         {
-            if count(new) > 0 && (finishes || new != old) {
+            if count(new) > 0 && (becomes_finished || new != old) {
                 let detail = format!("{field}>0 is invalid for finished job");
                 errors.invalid(&path.child(field), count(new), detail);
             }
         }
         let pods = &new.uncounted_terminated_pods;
-        let waits = pods.as_ref().is_some_and(|pods| {
+        let has_uncounted_pods = pods.as_ref().is_some_and(|pods| {
             !list(&pods.failed).is_empty() || !list(&pods.succeeded).is_empty()
         });
-        if waits && (finishes || *pods != old.uncounted_terminated_pods) {
+        if has_uncounted_pods && (becomes_finished || *pods != old.uncounted_terminated_pods) {
             let detail = "uncountedTerminatedPods needs to be empty for finished job";
             errors.invalid(&path.child("uncountedTerminatedPods"), json(pods), detail);
         }
     }
-    counters(errors, job, new, old, &path);
-    listed_indexes(errors, job, new, old, &path);
+    validate_pod_counters(errors, job, new, old, &path);
+    validate_index_lists(errors, job, new, old, &path);
 }
 
-fn holds(status: &JobStatus, type_: &str) -> bool {
+fn is_condition_true(status: &JobStatus, type_: &str) -> bool {
     conditions::is_true(list(&status.conditions), type_)
 }
 
 fn is_finished(status: &JobStatus) -> bool {
-    holds(status, "Complete") || holds(status, "Failed")
+    is_condition_true(status, "Complete") || is_condition_true(status, "Failed")
 }
 
-fn uncounted(errors: &mut Errors, status: &JobStatus, path: &Path<'_>) {
+fn validate_uncounted_pods(errors: &mut Errors, status: &JobStatus, path: &Path<'_>) {
     let pods = or_default(&status.uncounted_terminated_pods);
     let mut seen = HashSet::new();
     for (field, uids) in [("succeeded", &pods.succeeded), ("failed", &pods.failed)] {
@@ -78,10 +78,15 @@ fn uncounted(errors: &mut Errors, status: &JobStatus, path: &Path<'_>) {
     }
 }
 
-fn conditions(errors: &mut Errors, new: &JobStatus, old: &JobStatus, path: &Path<'_>) {
-    let changed = |type_: &str| holds(new, type_) != holds(old, type_);
+fn validate_condition_changes(
+    errors: &mut Errors,
+    new: &JobStatus,
+    old: &JobStatus,
+    path: &Path<'_>,
+) {
+    let changed = |type_: &str| is_condition_true(new, type_) != is_condition_true(old, type_);
     // Two conditions that exclude each other, or of which the first needs the second.
-    let excluded = [
+    let mutually_exclusive = [
         ("Complete", "Failed", "cannot set Complete=True and Failed=true conditions"),
         ("Complete", "FailureTarget", "cannot set Complete=True and FailureTarget=true conditions"),
         (
@@ -95,67 +100,95 @@ fn conditions(errors: &mut Errors, new: &JobStatus, old: &JobStatus, path: &Path
             "cannot set SuccessCriteriaMet=True and FailureTarget=true conditions",
         ),
     ];
-    for (one, other, detail) in excluded {
-        if holds(new, one) && holds(new, other) && (changed(one) || changed(other)) {
+    for (first, second, detail) in mutually_exclusive {
+        if is_condition_true(new, first)
+            && is_condition_true(new, second)
+            && (changed(first) || changed(second))
+        {
             errors.invalid(path, Value::Null, detail);
         }
     }
-    for (end, reason) in [("Failed", "FailureTarget"), ("Complete", "SuccessCriteriaMet")] {
-        if holds(new, end) && !holds(new, reason) && (changed(end) || changed(reason)) {
-            let detail =
-                format!("cannot set {end}=True condition without the {reason}=true condition");
+    for (final_condition, prerequisite) in
+        [("Failed", "FailureTarget"), ("Complete", "SuccessCriteriaMet")]
+    {
+        if is_condition_true(new, final_condition)
+            && !is_condition_true(new, prerequisite)
+            && (changed(final_condition) || changed(prerequisite))
+        {
+            let detail = format!(
+                "cannot set {final_condition}=True condition without the {prerequisite}=true condition"
+            );
             errors.invalid(path, Value::Null, detail);
         }
     }
     for type_ in ["Failed", "Complete", "FailureTarget", "SuccessCriteriaMet"] {
-        if holds(old, type_) && !holds(new, type_) {
+        if is_condition_true(old, type_) && !is_condition_true(new, type_) {
             let detail = format!("cannot disable the terminal {type_}=True condition");
             errors.invalid(path, Value::Null, detail);
         }
     }
 }
 
-fn times(errors: &mut Errors, job: &Job, new: &JobStatus, old: &JobStatus, path: &Path<'_>) {
+fn validate_start_and_completion_time(
+    errors: &mut Errors,
+    job: &Job,
+    new: &JobStatus,
+    old: &JobStatus,
+    path: &Path<'_>,
+) {
     let spec = or_default(&job.spec);
     let suspended = spec.suspend == Some(true);
-    let completes = holds(new, "Complete");
-    let starts = new.start_time != old.start_time;
-    let ends = new.completion_time != old.completion_time;
-    let start = path.child("startTime");
-    let finishes = is_finished(new) && (starts || !is_finished(old));
-    if new.start_time.is_none() && finishes && !(suspended && spec.completions == Some(0)) {
-        errors.required(&start, "startTime is required for finished job");
+    let is_complete = is_condition_true(new, "Complete");
+    let start_time_changed = new.start_time != old.start_time;
+    let completion_time_changed = new.completion_time != old.completion_time;
+    let start_time_path = path.child("startTime");
+    let needs_start_time = is_finished(new) && (start_time_changed || !is_finished(old));
+    if new.start_time.is_none() && needs_start_time && !(suspended && spec.completions == Some(0)) {
+        errors.required(&start_time_path, "startTime is required for finished job");
     }
-    let resumes = holds(old, "Suspended") && !holds(new, "Suspended");
-    if old.start_time.is_some() && starts && !suspended && !resumes {
-        errors.required(&start, "startTime cannot be removed for unsuspended job");
+    let resumes = is_condition_true(old, "Suspended") && !is_condition_true(new, "Suspended");
+    if old.start_time.is_some() && start_time_changed && !suspended && !resumes {
+        errors.required(&start_time_path, "startTime cannot be removed for unsuspended job");
     }
-    let end = path.child("completionTime");
+    let completion_time_path = path.child("completionTime");
     if let Some(time) = &new.completion_time {
-        if !completes && (ends || holds(old, "Complete")) {
+        if !is_complete && (completion_time_changed || is_condition_true(old, "Complete")) {
             let detail = "cannot set completionTime when there is no Complete=True condition";
-            errors.invalid(&end, json(time), detail);
+            errors.invalid(&completion_time_path, json(time), detail);
         }
-        if new.start_time.as_ref().is_some_and(|start| time < start) && (starts || ends) {
-            errors.invalid(&end, json(time), "completionTime cannot be set before startTime");
+        if new.start_time.as_ref().is_some_and(|start| time < start)
+            && (start_time_changed || completion_time_changed)
+        {
+            errors.invalid(
+                &completion_time_path,
+                json(time),
+                "completionTime cannot be set before startTime",
+            );
         }
-        if old.completion_time.is_some() && ends {
-            errors.invalid(&end, json(time), "completionTime cannot be mutated");
+        if old.completion_time.is_some() && completion_time_changed {
+            errors.invalid(&completion_time_path, json(time), "completionTime cannot be mutated");
         }
-    } else if completes && (ends || !holds(old, "Complete")) {
-        errors.required(&end, "completionTime is required for Complete jobs");
+    } else if is_complete && (completion_time_changed || !is_condition_true(old, "Complete")) {
+        errors.required(&completion_time_path, "completionTime is required for Complete jobs");
     }
 }
 
-fn counters(errors: &mut Errors, job: &Job, new: &JobStatus, old: &JobStatus, path: &Path<'_>) {
+fn validate_pod_counters(
+    errors: &mut Errors,
+    job: &Job,
+    new: &JobStatus,
+    old: &JobStatus,
+    path: &Path<'_>,
+) {
     let spec = or_default(&job.spec);
     // An indexed job may shrink, and its completed indexes with it.
-    let shrinks = text(&spec.completion_mode) == "Indexed" && spec.completions == spec.parallelism;
-    for (field, new, old, may_fall) in [
-        ("succeeded", new.succeeded, old.succeeded, shrinks),
+    let can_scale_down =
+        text(&spec.completion_mode) == "Indexed" && spec.completions == spec.parallelism;
+    for (field, new, old, may_decrease) in [
+        ("succeeded", new.succeeded, old.succeeded, can_scale_down),
         ("failed", new.failed, old.failed, false),
     ] {
-        if new.unwrap_or_default() < old.unwrap_or_default() && !may_fall {
+        if new.unwrap_or_default() < old.unwrap_or_default() && !may_decrease {
             let detail = format!("cannot decrease the {field} counter");
             errors.invalid(&path.child(field), new.unwrap_or_default(), detail);
         }
@@ -167,7 +200,7 @@ fn counters(errors: &mut Errors, job: &Job, new: &JobStatus, old: &JobStatus, pa
     }
 }
 
-fn listed_indexes(
+fn validate_index_lists(
     errors: &mut Errors,
     job: &Job,
     new: &JobStatus,
@@ -177,28 +210,32 @@ fn listed_indexes(
     let spec = or_default(&job.spec);
     let completed = text(&new.completed_indexes);
     let failed = text(&new.failed_indexes);
-    let completes = completed != text(&old.completed_indexes);
-    let fails = new.failed_indexes != old.failed_indexes;
+    let completed_changed = completed != text(&old.completed_indexes);
+    let failed_changed = new.failed_indexes != old.failed_indexes;
     let completed_path = path.child("completedIndexes");
     let failed_path = path.child("failedIndexes");
-    if completes && !completed.is_empty() && text(&spec.completion_mode) != "Indexed" {
+    if completed_changed && !completed.is_empty() && text(&spec.completion_mode) != "Indexed" {
         let detail = "cannot set non-empty completedIndexes when non-indexed completion mode";
         errors.invalid(&completed_path, completed, detail);
     }
-    if fails && new.failed_indexes.is_some() && spec.backoff_limit_per_index.is_none() {
+    if failed_changed && new.failed_indexes.is_some() && spec.backoff_limit_per_index.is_none() {
         let detail = "cannot set non-null failedIndexes when backoffLimitPerIndex is null";
         errors.invalid(&failed_path, failed, detail);
     }
-    let Some(end) = spec.completions else { return };
-    for (field, text, changed) in
-        [("completedIndexes", completed, completes), ("failedIndexes", failed, fails)]
-    {
-        if let (true, Err(error)) = (changed, indexes::check(text, end)) {
+    let Some(completions) = spec.completions else { return };
+    for (field, text, changed) in [
+        ("completedIndexes", completed, completed_changed),
+        ("failedIndexes", failed, failed_changed),
+    ] {
+        if changed && let Err(error) = indexes::check(text, completions) {
             errors.invalid(&path.child(field), text, format!("error parsing {field}: {error}"));
         }
     }
-    let both = Indexes::parse(completed, end).first_shared(&Indexes::parse(failed, end));
-    if let (true, Some(index)) = (completes || fails, both) {
+    let completed_indexes = Indexes::parse(completed, completions);
+    let failed_indexes = Indexes::parse(failed, completions);
+    if (completed_changed || failed_changed)
+        && let Some(index) = completed_indexes.first_shared(&failed_indexes)
+    {
         let detail = format!("failedIndexes and completedIndexes overlap at index: {index}");
         errors.invalid(&failed_path, failed, detail);
     }

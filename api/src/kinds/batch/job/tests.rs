@@ -4,10 +4,10 @@ use crate::kinds::testing::{Kind, row};
 
 use super::*;
 
-fn filled(spec: serde_json::Value) -> Job {
+fn job_with_defaults(spec: serde_json::Value) -> Job {
     let object = json!({"metadata": {"name": "j", "uid": "u"}, "spec": spec});
     let mut object: Job = serde_json::from_value(object).unwrap();
-    default(&mut object);
+    set_defaults(&mut object);
     object
 }
 
@@ -20,7 +20,7 @@ fn defaults_completions_by_parallelism() {
         (json!({"template": template, "completions": 3}), (Some(3), Some(1))),
     ];
     for (spec, expected) in cases {
-        let spec = filled(spec).spec.unwrap();
+        let spec = job_with_defaults(spec).spec.unwrap();
         assert_eq!((spec.completions, spec.parallelism), expected);
         assert_eq!(spec.backoff_limit, Some(6));
     }
@@ -29,8 +29,8 @@ fn defaults_completions_by_parallelism() {
 #[test]
 fn selects_its_own_pods_by_uid() {
     let template = json!({"metadata": {"labels": {"a": "b"}}, "spec": {"containers": []}});
-    let mut job = filled(json!({"template": template}));
-    prepare(&mut job);
+    let mut job = job_with_defaults(json!({"template": template}));
+    generate_selector_and_labels(&mut job);
     assert_eq!(job.metadata.labels.unwrap()["a"], "b");
     let spec = serde_json::to_value(job.spec).unwrap();
     assert_eq!(
@@ -40,7 +40,7 @@ fn selects_its_own_pods_by_uid() {
     assert_eq!(spec["template"]["metadata"]["labels"]["job-name"], "j");
 }
 
-fn job() -> Kind<Job> {
+fn job_kind() -> Kind<Job> {
     Kind {
         minimal: json!({
             "metadata": {"name": "pi", "namespace": "dev", "uid": "u"},
@@ -50,15 +50,15 @@ fn job() -> Kind<Job> {
             }}},
         }),
         default: |job| {
-            default(job);
-            prepare(job);
+            set_defaults(job);
+            generate_selector_and_labels(job);
         },
     }
 }
 
 #[test]
 fn validation() {
-    job().creates(&[
+    job_kind().assert_create_cases(&[
         ("/spec/parallelism", json!(-1), &["spec.parallelism: Invalid: must be greater than or equal to 0"]),
         ("/spec/template/spec/restartPolicy", json!("Always"), &["spec.template.spec.restartPolicy: Required: valid values: \"OnFailure\", \"Never\""]),
         ("/spec/completionMode", json!("x"), &["spec.completionMode: NotSupported"]),
@@ -75,11 +75,11 @@ fn validation() {
             ],
         ),
     ]);
-    job().creates_with(
+    job_kind().assert_create_errors(
         &[("/spec/completionMode", json!("Indexed")), ("/spec/parallelism", json!(2))],
         &["spec.completions: Required: when completion mode is Indexed"],
     );
-    job().updates_from(
+    job_kind().assert_update_cases_from(
         &[("/spec/completions", json!(1))],
         Part::Main,
         &[
@@ -93,7 +93,7 @@ fn validation() {
             ),
         ],
     );
-    job().updates_from(
+    job_kind().assert_update_cases_from(
         &[("/spec/suspend", json!(true))],
         Part::Main,
         &[("/spec/template/spec/nodeSelector", json!({"disk": "ssd"}), &[])],
@@ -103,37 +103,40 @@ fn validation() {
 #[test]
 fn policies() {
     let indexed = [("/spec/completionMode", json!("Indexed")), ("/spec/completions", json!(5))];
-    let with = |changes: &[(&str, serde_json::Value)], expected: &[&str]| {
-        job().creates_with(&[&indexed[..], changes].concat(), expected);
+    let assert_indexed_job_errors = |changes: &[(&str, serde_json::Value)], expected: &[&str]| {
+        job_kind().assert_create_errors(&[&indexed[..], changes].concat(), expected);
     };
     let success = |rule| [("/spec/successPolicy", json!({ "rules": [rule] }))];
-    with(&success(json!({"succeededIndexes": "0,2-4", "succeededCount": 4})), &[]);
-    with(
+    assert_indexed_job_errors(
+        &success(json!({"succeededIndexes": "0,2-4", "succeededCount": 4})),
+        &[],
+    );
+    assert_indexed_job_errors(
         &success(json!({"succeededIndexes": "0,2", "succeededCount": 3})),
         &[
             "spec.successPolicy.rules[0].succeededCount: Invalid: must be less than or equal to 2 (the number of indexes",
         ],
     );
-    with(
+    assert_indexed_job_errors(
         &success(json!({"succeededIndexes": "3-9"})),
         &[
             "spec.successPolicy.rules[0].succeededIndexes: Invalid: error parsing succeededIndexes: too large index: \"9\"",
         ],
     );
-    with(
+    assert_indexed_job_errors(
         &success(json!({"succeededCount": 6})),
         &["spec.successPolicy.rules[0].succeededCount: Invalid"],
     );
 
     let rule = |action: &str, values: serde_json::Value| json!({"rules": [{"action": action, "onExitCodes": {"operator": "In", "values": values}}]});
-    with(
+    assert_indexed_job_errors(
         &[("/spec/podFailurePolicy", rule("FailIndex", json!([2, 1])))],
         &[
             "spec.podFailurePolicy.rules[0].action: Invalid: requires the backoffLimitPerIndex to be set",
             "spec.podFailurePolicy.rules[0].onExitCodes.values: Invalid: must be ordered",
         ],
     );
-    with(
+    assert_indexed_job_errors(
         &[
             ("/spec/podFailurePolicy", rule("FailIndex", json!([1, 2]))),
             ("/spec/backoffLimitPerIndex", json!(1)),
@@ -141,7 +144,7 @@ fn policies() {
         ],
         &["spec.podReplacementPolicy: NotSupported: supported values: \"Failed\""],
     );
-    with(
+    assert_indexed_job_errors(
         &[("/spec/completions", json!(100_001)), ("/spec/backoffLimitPerIndex", json!(1))],
         &["spec.maxFailedIndexes: Required: must be specified when completions is above 100000"],
     );
@@ -149,25 +152,26 @@ fn policies() {
 
 #[test]
 fn status_updates() {
-    let is = |type_: &str| json!({"type": type_, "status": "True"});
+    let true_condition = |type_: &str| json!({"type": type_, "status": "True"});
     let start = json!("2026-01-01T00:00:00Z");
     let end = json!("2026-01-01T00:01:00Z");
     let running = [("/status", json!({"startTime": start, "active": 1, "ready": 1, "failed": 1}))];
     let status = |status| ("/status", status);
-    let from = |old: &[(&str, serde_json::Value)], cases: &[(serde_json::Value, &[&str])]| {
-        for (new, expected) in cases {
-            let (pointer, new) = status(new.clone());
-            job().updates_from(old, Part::Status, &[(pointer, new, expected)]);
-        }
-    };
+    let assert_status_updates =
+        |old: &[(&str, serde_json::Value)], cases: &[(serde_json::Value, &[&str])]| {
+            for (new, expected) in cases {
+                let (pointer, new) = status(new.clone());
+                job_kind().assert_update_cases_from(old, Part::Status, &[(pointer, new, expected)]);
+            }
+        };
     let complete = json!({"startTime": start, "completionTime": end, "failed": 1, "succeeded": 1,
-        "conditions": [is("SuccessCriteriaMet"), is("Complete")]});
-    from(
+        "conditions": [true_condition("SuccessCriteriaMet"), true_condition("Complete")]});
+    assert_status_updates(
         &running,
         &[
             (complete.clone(), &[]),
             (
-                json!({"startTime": start, "failed": 1, "active": 1, "conditions": [is("Complete")]}),
+                json!({"startTime": start, "failed": 1, "active": 1, "conditions": [true_condition("Complete")]}),
                 &[
                     "status.active: Invalid: active>0 is invalid for finished job",
                     "status.completionTime: Required",
@@ -185,7 +189,7 @@ fn status_updates() {
             ),
         ],
     );
-    from(
+    assert_status_updates(
         &[("/status", complete)],
         &[(
             json!({"startTime": start, "failed": 1, "succeeded": 1}),

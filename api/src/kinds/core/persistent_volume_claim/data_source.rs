@@ -10,44 +10,50 @@ use crate::field::{Errors, Path, text};
 use crate::validation::names;
 
 /// Drops the sources that upstream ignores, and copies the other ones to both fields.
-pub(super) fn prepare(claim: &mut PersistentVolumeClaim) {
-    const KNOWN: [(&str, &str); 2] =
+pub(super) fn prepare_data_source(claim: &mut PersistentVolumeClaim) {
+    const SUPPORTED_KINDS: [(&str, &str); 2] =
         [("", "PersistentVolumeClaim"), ("snapshot.storage.k8s.io", "VolumeSnapshot")];
     let Some(spec) = &mut claim.spec else { return };
     spec.data_source_ref.take_if(|source| !text(&source.namespace).is_empty());
     if spec.data_source_ref.is_none() {
         spec.data_source
-            .take_if(|source| !KNOWN.contains(&(text(&source.api_group), &source.kind)));
+            .take_if(|source| !SUPPORTED_KINDS.contains(&(text(&source.api_group), &source.kind)));
     }
-    mirror(spec);
+    sync_data_source_fields(spec);
 }
 
 /// The preparation for an update of `old`. A stored source is never dropped.
-pub(crate) fn on_update(old: &Value) -> fn(&mut PersistentVolumeClaim) {
+pub(crate) fn prepare_function_for_update(old: &Value) -> fn(&mut PersistentVolumeClaim) {
     if old["spec"]["dataSource"].is_null() && old["spec"]["dataSourceRef"].is_null() {
-        prepare
+        prepare_data_source
     } else {
-        |claim| claim.spec.iter_mut().for_each(mirror)
+        |claim| claim.spec.iter_mut().for_each(sync_data_source_fields)
     }
 }
 
 /// Fills in either field from the other.
-pub(super) fn mirror(spec: &mut PersistentVolumeClaimSpec) {
+pub(super) fn sync_data_source_fields(spec: &mut PersistentVolumeClaimSpec) {
     match (spec.data_source.clone(), &spec.data_source_ref) {
         (Some(TypedLocalObjectReference { api_group, kind, name }), None) => {
             spec.data_source_ref =
                 Some(TypedObjectReference { api_group, kind, name, namespace: None });
         }
         (None, Some(source)) if text(&source.namespace).is_empty() => {
-            spec.data_source = Some(local(source))
+            spec.data_source = Some(to_local_reference(source))
         }
         _ => {}
     }
 }
 
-pub(super) fn validate(errors: &mut Errors, spec: &PersistentVolumeClaimSpec, path: &Path<'_>) {
-    let newer = spec.data_source_ref.as_ref().map(local);
-    for (field, source) in [("dataSource", &spec.data_source), ("dataSourceRef", &newer)] {
+pub(super) fn validate_data_source(
+    errors: &mut Errors,
+    spec: &PersistentVolumeClaimSpec,
+    path: &Path<'_>,
+) {
+    let source_ref_as_local = spec.data_source_ref.as_ref().map(to_local_reference);
+    for (field, source) in
+        [("dataSource", &spec.data_source), ("dataSourceRef", &source_ref_as_local)]
+    {
         let Some(source) = source else { continue };
         let path = path.child(field);
         let group = text(&source.api_group);
@@ -62,12 +68,14 @@ pub(super) fn validate(errors: &mut Errors, spec: &PersistentVolumeClaimSpec, pa
     let Some(source) = &spec.data_source_ref else { return };
     let namespace = text(&source.namespace);
     errors.optional_format(&path.child("dataSourceRef.namespace"), namespace, names::dns1123_label);
-    if spec.data_source.is_some() && (spec.data_source != newer || !namespace.is_empty()) {
+    if spec.data_source.is_some()
+        && (spec.data_source != source_ref_as_local || !namespace.is_empty())
+    {
         errors.invalid(path, "dataSource", "must match dataSourceRef");
     }
 }
 
-fn local(source: &TypedObjectReference) -> TypedLocalObjectReference {
+fn to_local_reference(source: &TypedObjectReference) -> TypedLocalObjectReference {
     let TypedObjectReference { api_group, kind, name, .. } = source.clone();
     TypedLocalObjectReference { api_group, kind, name }
 }

@@ -27,8 +27,8 @@ pub(crate) const ENTRY: Resource = Resource {
     short_names: &["pvc"],
     subresources: &[status("PersistentVolumeClaim", "", "v1")],
     behaviour: &Typed::<PersistentVolumeClaim> {
-        default: Some(default),
-        prepare: Some(data_source::prepare),
+        default: Some(set_defaults),
+        prepare: Some(data_source::prepare_data_source),
         rules: Rules { initial_status: InitialStatus::Phase("Pending"), ..Rules::STATUS },
         printer: &PRINTER,
         ..Typed::validated()
@@ -36,7 +36,7 @@ pub(crate) const ENTRY: Resource = Resource {
     ..Resource::BASE
 };
 
-pub(crate) fn default(claim: &mut PersistentVolumeClaim) {
+pub(crate) fn set_defaults(claim: &mut PersistentVolumeClaim) {
     fill_text(&mut claim.status.get_or_insert_default().phase, "Pending");
     if let Some(spec) = &mut claim.spec {
         default_spec(spec);
@@ -47,50 +47,55 @@ pub(crate) fn default(claim: &mut PersistentVolumeClaim) {
 pub(super) fn default_spec(spec: &mut PersistentVolumeClaimSpec) {
     fill(&mut spec.volume_mode, "Filesystem".to_owned());
     if let Some(amounts) = &mut spec.resources {
-        resources::round_up([&mut amounts.limits, &mut amounts.requests]);
+        resources::round_up_to_millis([&mut amounts.limits, &mut amounts.requests]);
     }
 }
 
 /// The older form of `storageClassName`.
-const CLASS_ANNOTATION: &str = "volume.beta.kubernetes.io/storage-class";
+const STORAGE_CLASS_ANNOTATION: &str = "volume.beta.kubernetes.io/storage-class";
 const ACCESS_MODES: [&str; 4] =
     ["ReadOnlyMany", "ReadWriteMany", "ReadWriteOnce", "ReadWriteOncePod"];
 pub(super) const VOLUME_MODES: [&str; 2] = ["Block", "Filesystem"];
 
 impl Validate for PersistentVolumeClaim {
     fn validate(errors: &mut Errors, claim: &Self) {
-        claim_spec(errors, &or_default(&claim.spec), &SPEC);
+        validate_claim_spec(errors, &or_default(&claim.spec), &SPEC);
     }
 
     fn validate_update(errors: &mut Errors, new: &Self, old: &Self, part: Part) {
         if part == Part::Status {
-            return update::status(errors, &or_default(&new.status));
+            return update::validate_status(errors, &or_default(&new.status));
         }
         Self::validate(errors, new);
-        update::main(errors, new, old);
+        update::validate_spec_update(errors, new, old);
     }
 }
 
 /// Checks the specification of a claim or claim template.
-pub(crate) fn claim_spec(errors: &mut Errors, spec: &PersistentVolumeClaimSpec, path: &Path<'_>) {
-    access_modes(errors, list(&spec.access_modes), path);
+pub(crate) fn validate_claim_spec(
+    errors: &mut Errors,
+    spec: &PersistentVolumeClaimSpec,
+    path: &Path<'_>,
+) {
+    validate_access_modes(errors, list(&spec.access_modes), path);
     label_selector(errors, spec.selector.as_ref(), &path.child("selector"));
-    let requirements = path.child("resources");
+    let resources_path = path.child("resources");
 
-    let none = ResourceList::new();
-    let requests = spec.resources.as_ref().and_then(|set| set.requests.as_ref()).unwrap_or(&none);
+    let empty = ResourceList::new();
+    let requests =
+        spec.resources.as_ref().and_then(|resources| resources.requests.as_ref()).unwrap_or(&empty);
     match requests.get("storage") {
-        None => errors.required(&requirements.key("storage"), ""),
+        None => errors.required(&resources_path.key("storage"), ""),
         Some(size) if !resources::is_positive(size) => {
             let detail = "must be greater than zero";
-            errors.invalid(&requirements.key("storage"), size.0.as_str(), detail);
+            errors.invalid(&resources_path.key("storage"), size.0.as_str(), detail);
         }
         Some(_) => {}
     }
-    class_name(errors, spec.storage_class_name.as_deref(), path);
+    validate_storage_class_name(errors, spec.storage_class_name.as_deref(), path);
     errors.one_of(&path.child("volumeMode"), spec.volume_mode.as_deref(), &VOLUME_MODES);
     errors.portability(|errors| {
-        data_source::validate(errors, spec, path);
+        data_source::validate_data_source(errors, spec, path);
         let class = text(&spec.volume_attributes_class_name);
         errors.optional_format(
             &path.child("volumeAttributesClassName"),
@@ -100,7 +105,7 @@ pub(crate) fn claim_spec(errors: &mut Errors, spec: &PersistentVolumeClaimSpec, 
     });
 }
 
-pub(super) fn access_modes(errors: &mut Errors, modes: &[String], path: &Path<'_>) {
+pub(super) fn validate_access_modes(errors: &mut Errors, modes: &[String], path: &Path<'_>) {
     let path = path.child("accessModes");
     if modes.is_empty() {
         errors.required(&path, "at least 1 access mode is required");
@@ -115,7 +120,11 @@ pub(super) fn access_modes(errors: &mut Errors, modes: &[String], path: &Path<'_
     }
 }
 
-pub(super) fn class_name(errors: &mut Errors, name: Option<&str>, path: &Path<'_>) {
+pub(super) fn validate_storage_class_name(
+    errors: &mut Errors,
+    name: Option<&str>,
+    path: &Path<'_>,
+) {
     let name = name.unwrap_or_default();
     errors.optional_format(&path.child("storageClassName"), name, names::dns1123_subdomain);
 }
@@ -139,18 +148,18 @@ static PRINTER: Printer = Printer {
         let (capacity, modes) = if bound {
             (
                 table::text_or(&status["capacity"]["storage"], ""),
-                short_access_modes(&status["accessModes"]),
+                abbreviate_access_modes(&status["accessModes"]),
             )
         } else {
             ("", String::new())
         };
         vec![
             table::name(object),
-            phase(object).into(),
+            displayed_phase(object).into(),
             table::text_or(&spec["volumeName"], "").into(),
             capacity.into(),
             modes.into(),
-            storage_class(object).into(),
+            storage_class_name(object).into(),
             table::text_or(&spec["volumeAttributesClassName"], UNSET).into(),
             table::age(object, now),
             table::text_or(&spec["volumeMode"], UNSET).into(),
@@ -158,27 +167,27 @@ static PRINTER: Printer = Printer {
     },
 };
 
-pub(super) fn phase(object: &Value) -> &str {
+pub(super) fn displayed_phase(object: &Value) -> &str {
     if is_deleting(object) { "Terminating" } else { table::text_or(&object["status"]["phase"], "") }
 }
 
-pub(super) fn storage_class(object: &Value) -> &str {
-    let annotation = annotation(object, CLASS_ANNOTATION);
+pub(super) fn storage_class_name(object: &Value) -> &str {
+    let annotation = annotation(object, STORAGE_CLASS_ANNOTATION);
     annotation.unwrap_or_else(|| table::text_or(&object["spec"]["storageClassName"], ""))
 }
 
 /// Access modes as `kubectl` abbreviates them: `RWO,ROX`.
-pub(super) fn short_access_modes(modes: &Value) -> String {
-    const SHORT: [(&str, &str); 4] = [
+pub(super) fn abbreviate_access_modes(modes: &Value) -> String {
+    const ABBREVIATIONS: [(&str, &str); 4] = [
         ("ReadWriteOnce", "RWO"),
         ("ReadOnlyMany", "ROX"),
         ("ReadWriteMany", "RWX"),
         ("ReadWriteOncePod", "RWOP"),
     ];
-    let has = |mode: &str| items(modes).iter().any(|m| m == mode);
-    SHORT
+    let has_mode = |mode: &str| items(modes).iter().any(|listed| listed == mode);
+    ABBREVIATIONS
         .iter()
-        .filter(|(mode, _)| has(mode))
+        .filter(|(mode, _)| has_mode(mode))
         .map(|(_, short)| *short)
         .collect::<Vec<_>>()
         .join(",")
@@ -198,9 +207,9 @@ mod tests {
                 "metadata": {"name": "data", "namespace": "dev"},
                 "spec": {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}},
             }),
-            default,
+            default: set_defaults,
         };
-        kind.creates(&[
+        kind.assert_create_cases(&[
             ("/spec/accessModes", json!(["x"]), &["spec.accessModes: NotSupported"]),
             (
                 "/spec/accessModes",
@@ -217,7 +226,7 @@ mod tests {
             ("/spec/storageClassName", json!("A"), &["spec.storageClassName: Invalid"]),
         ]);
         let bound = [("/status", json!({"phase": "Bound", "capacity": {"storage": "1Gi"}}))];
-        kind.updates_from(
+        kind.assert_update_cases_from(
             &bound,
             Part::Main,
             &[

@@ -7,20 +7,23 @@ use k8s_openapi::api::core::v1::{
 };
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 
-use super::{CLASS_ANNOTATION, data_source};
+use super::{STORAGE_CLASS_ANNOTATION, data_source};
 use crate::field::{Errors, Path, SPEC, STATUS, or_default, text};
-use crate::kinds::core::pod::resources::{compare, is_native, non_negative};
+use crate::kinds::core::pod::resources::{
+    compare_quantities, is_native_resource, validate_non_negative_quantity,
+};
 use crate::validation::names;
 
 /// Checks an update. Volume and class can be set once; size and attributes of a bound
 /// claim can change.
 pub(super) fn main(errors: &mut Errors, new: &PersistentVolumeClaim, old: &PersistentVolumeClaim) {
     let status = or_default(&old.status);
-    let sets_class = sets_class(errors, new, old);
-    let [mut new, mut old] = [new, old].map(|claim| claim.spec.clone().unwrap_or_default());
+    let sets_class = validate_storage_class_update(errors, new, old);
+    let mut new = new.spec.clone().unwrap_or_default();
+    let mut old = old.spec.clone().unwrap_or_default();
     // The parts that may change are made equal; then nothing must differ.
-    data_source::mirror(&mut new);
-    data_source::mirror(&mut old);
+    data_source::sync_data_source_fields(&mut new);
+    data_source::sync_data_source_fields(&mut old);
     if sets_class {
         new.storage_class_name = None;
     }
@@ -28,11 +31,14 @@ pub(super) fn main(errors: &mut Errors, new: &PersistentVolumeClaim, old: &Persi
         new.volume_name.clone_from(&old.volume_name);
     }
     if text(&status.phase) == "Bound" {
-        // A failed expansion can be retried with less.
-        let capacity = status.capacity.as_ref().and_then(|all| all.get("storage"));
-        if let (Some(new), Some(old)) = (take_size(&mut new), take_size(&mut old))
-            && compare(&new, &old) == Some(Ordering::Less)
-            && capacity.is_some_and(|capacity| compare(&new, capacity) != Some(Ordering::Greater))
+        // A user may retry a failed expansion with a smaller request, but the request must stay
+        // above the volume's current capacity.
+        let capacity = status.capacity.as_ref().and_then(|capacity| capacity.get("storage"));
+        let new_size = take_requested_size(&mut new);
+        let old_size = take_requested_size(&mut old);
+        if let (Some(new_size), Some(old_size), Some(capacity)) = (new_size, old_size, capacity)
+            && compare_quantities(&new_size, &old_size) == Some(Ordering::Less)
+            && compare_quantities(&new_size, capacity) != Some(Ordering::Greater)
         {
             errors.forbidden(
                 &SPEC.child("resources.requests.storage"),
@@ -55,52 +61,54 @@ pub(super) fn main(errors: &mut Errors, new: &PersistentVolumeClaim, old: &Persi
     }
 }
 
-fn take_size(spec: &mut PersistentVolumeClaimSpec) -> Option<Quantity> {
+fn take_requested_size(spec: &mut PersistentVolumeClaimSpec) -> Option<Quantity> {
     spec.resources.as_mut()?.requests.as_mut()?.remove("storage")
 }
 
 /// Whether the update rightly sets a first `storageClassName`. Only then may the annotation go.
-fn sets_class(
+fn validate_storage_class_update(
     errors: &mut Errors,
     new: &PersistentVolumeClaim,
     old: &PersistentVolumeClaim,
 ) -> bool {
-    let [field, old_field] =
+    let [new_field, old_field] =
         [new, old].map(|claim| claim.spec.as_ref()?.storage_class_name.as_ref());
-    let [noted, old_noted] =
-        [new, old].map(|claim| claim.metadata.annotations.as_ref()?.get(CLASS_ANNOTATION));
-    let sets =
-        old_field.is_none() && field.is_some() && (old_noted.is_none() || old_noted == field);
-    if !sets || noted.is_some() {
-        let [new, old] = [noted, old_noted].map(|class| class.map_or("", String::as_str));
-        errors.immutable(&Path::root("metadata.annotations").child(CLASS_ANNOTATION), &new, &old);
+    let [new_annotation, old_annotation] =
+        [new, old].map(|claim| claim.metadata.annotations.as_ref()?.get(STORAGE_CLASS_ANNOTATION));
+    let agrees_with_annotation = old_annotation.is_none() || old_annotation == new_field;
+    let sets_class = old_field.is_none() && new_field.is_some() && agrees_with_annotation;
+    if !sets_class || new_annotation.is_some() {
+        let new_class = new_annotation.map_or("", String::as_str);
+        let old_class = old_annotation.map_or("", String::as_str);
+        let annotations_path = Path::root("metadata.annotations");
+        errors.immutable(&annotations_path.child(STORAGE_CLASS_ANNOTATION), &new_class, &old_class);
     }
-    sets
+    sets_class
 }
 
-pub(super) fn status(errors: &mut Errors, status: &PersistentVolumeClaimStatus) {
-    const STEPS: [&str; 5] = [
+pub(super) fn validate_status(errors: &mut Errors, status: &PersistentVolumeClaimStatus) {
+    const RESIZE_STATUSES: [&str; 5] = [
         "ControllerResizeInProgress",
         "ControllerResizeInfeasible",
         "NodeResizeInProgress",
         "NodeResizeInfeasible",
         "NodeResizePending",
     ];
-    let resource = |errors: &mut Errors, name: &str, path: &Path<'_>| {
+    let validate_resource_name = |errors: &mut Errors, name: &str, path: &Path<'_>| {
         errors.format(path, name, names::qualified_name);
-        errors.one_of(path, is_native(name).then_some(name), &["storage"]);
+        errors.one_of(path, is_native_resource(name).then_some(name), &["storage"]);
     };
     for (name, amount) in status.capacity.iter().flatten() {
-        non_negative(errors, amount, &STATUS.child("capacity").key(name));
+        validate_non_negative_quantity(errors, amount, &STATUS.child("capacity").key(name));
     }
     let path = STATUS.child("allocatedResources");
     for (name, amount) in status.allocated_resources.iter().flatten() {
-        resource(errors, name, &path);
-        non_negative(errors, amount, &path.key(name));
+        validate_resource_name(errors, name, &path);
+        validate_non_negative_quantity(errors, amount, &path.key(name));
     }
     let path = STATUS.child("allocatedResourceStatuses");
-    for (name, step) in status.allocated_resource_statuses.iter().flatten() {
-        resource(errors, name, &path);
-        errors.one_of(&path, Some(step), &STEPS);
+    for (name, resize_status) in status.allocated_resource_statuses.iter().flatten() {
+        validate_resource_name(errors, name, &path);
+        errors.one_of(&path, Some(resize_status), &RESIZE_STATUSES);
     }
 }

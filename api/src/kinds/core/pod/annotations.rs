@@ -6,28 +6,28 @@ use std::collections::{BTreeSet, HashSet};
 use k8s_openapi::api::core::v1::{PodSpec, SeccompProfile, Toleration};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
-use super::security::descending_path;
-use super::{each_container, os, scheduling};
+use super::security::validate_relative_path;
+use super::{for_each_container, os, scheduling};
 use crate::field::{Errors, Path, list, or_default, text};
 
-pub(super) const PATH: Path<'static> = Path::root("metadata.annotations");
+pub(super) const ANNOTATIONS_PATH: Path<'static> = Path::root("metadata.annotations");
 
 const MIRROR: &str = "kubernetes.io/config.mirror";
 const DELETION_COST: &str = "controller.kubernetes.io/pod-deletion-cost";
 const TOLERATIONS: &str = "scheduler.alpha.kubernetes.io/tolerations";
 const POD_SECCOMP: &str = "seccomp.security.alpha.kubernetes.io/pod";
 // A container's name follows these two.
-const SECCOMP: &str = "container.seccomp.security.alpha.kubernetes.io/";
-const APP_ARMOR: &str = "container.apparmor.security.beta.kubernetes.io/";
+const CONTAINER_SECCOMP_PREFIX: &str = "container.seccomp.security.alpha.kubernetes.io/";
+const CONTAINER_APP_ARMOR_PREFIX: &str = "container.apparmor.security.beta.kubernetes.io/";
 
-pub(super) fn is_mirror(meta: &ObjectMeta) -> bool {
-    get(meta, MIRROR).is_some()
+pub(super) fn is_mirror_pod(meta: &ObjectMeta) -> bool {
+    annotation_value(meta, MIRROR).is_some()
 }
 
 /// Checks the annotations at `path`.
 pub(super) fn validate(errors: &mut Errors, meta: &ObjectMeta, spec: &PodSpec, path: &Path<'_>) {
     let Some(annotations) = &meta.annotations else { return };
-    if let Some(value) = get(meta, MIRROR)
+    if let Some(value) = annotation_value(meta, MIRROR)
         && text(&spec.node_name).is_empty()
     {
         errors.invalid(
@@ -36,20 +36,22 @@ pub(super) fn validate(errors: &mut Errors, meta: &ObjectMeta, spec: &PodSpec, p
             "must set spec.nodeName if mirror pod annotation is set",
         );
     }
-    let mut containers = HashSet::new();
-    each_container(spec, path, |container, _| _ = containers.insert(container.name.clone()));
+    let mut container_names = HashSet::new();
+    for_each_container(spec, path, |container, _| {
+        _ = container_names.insert(container.name.clone())
+    });
     errors.portability(|errors| {
         for (key, value) in annotations {
-            annotation(errors, key, value, &containers, path);
+            validate_annotation(errors, key, value, &container_names, path);
         }
     });
 }
 
-fn annotation(
+fn validate_annotation(
     errors: &mut Errors,
     key: &str,
     value: &str,
-    containers: &HashSet<String>,
+    container_names: &HashSet<String>,
     path: &Path<'_>,
 ) {
     if key == DELETION_COST {
@@ -57,22 +59,26 @@ fn annotation(
             errors.invalid(&path.key(key), value, "must be a 32bit integer");
         }
     } else if key == TOLERATIONS && !value.is_empty() {
-        match serde_json::from_str(value)
-            .and_then(|json| skiff_codec::decode::<Option<Vec<Toleration>>>(&json))
-        {
-            Ok(all) => scheduling::tolerations(errors, list(&all), &path.child(key)),
+        let decoded = serde_json::from_str(value)
+            .and_then(|json| skiff_codec::decode::<Option<Vec<Toleration>>>(&json));
+        match decoded {
+            Ok(tolerations) => {
+                scheduling::validate_tolerations(errors, list(&tolerations), &path.child(key))
+            }
             Err(error) => errors.invalid(path, key, error.to_string()),
         }
-    } else if key == POD_SECCOMP || key.starts_with(SECCOMP) {
-        match profile(value) {
-            Some((_, file)) => descending_path(errors, file, &path.child(key)),
+    } else if key == POD_SECCOMP || key.starts_with(CONTAINER_SECCOMP_PREFIX) {
+        match parse_profile_annotation(value) {
+            Some((_, file)) => validate_relative_path(errors, file, &path.child(key)),
             None => errors.invalid(&path.child(key), value, "must be a valid seccomp profile"),
         }
-    } else if let Some(container) = key.strip_prefix(APP_ARMOR) {
-        if !containers.contains(container) {
+    } else if let Some(container) = key.strip_prefix(CONTAINER_APP_ARMOR_PREFIX) {
+        if !container_names.contains(container) {
             errors.invalid(&path.key(key), container, "container not found");
         }
-        if value == "docker/default" || (!value.is_empty() && profile(value).is_none()) {
+        if value == "docker/default"
+            || (!value.is_empty() && parse_profile_annotation(value).is_none())
+        {
             errors.invalid(
                 &path.key(key),
                 value,
@@ -83,48 +89,54 @@ fn annotation(
 }
 
 /// Checks that profiles in annotations agree with those in the specification at `path`.
-pub(super) fn match_fields(
+pub(super) fn validate_profiles_match_fields(
     errors: &mut Errors,
     meta: &ObjectMeta,
     spec: &PodSpec,
     path: &Path<'_>,
 ) {
-    fn seccomp(field: &Option<SeccompProfile>) -> Option<(&str, &str)> {
+    fn seccomp_type_and_file(field: &Option<SeccompProfile>) -> Option<(&str, &str)> {
         field.as_ref().map(|field| (field.type_.as_str(), text(&field.localhost_profile)))
     }
-    let mut compare = |what: &str, key: &str, field: Option<(&str, &str)>, path: &Path<'_>| {
-        let (Some(value), Some(field)) = (get(meta, key), field) else { return };
-        let (child, part) = match profile(value) {
-            Some(named) if named == field => return,
+    let mut compare = |feature: &str, key: &str, field: Option<(&str, &str)>, path: &Path<'_>| {
+        let Some(value) = annotation_value(meta, key) else { return };
+        let Some(field) = field else { return };
+        let (child, part) = match parse_profile_annotation(value) {
+            Some(annotated) if annotated == field => return,
             Some((kind, _)) if kind == field.0 => ("localhostProfile", "profile"),
             _ => ("type", "type"),
         };
         errors.forbidden(
             &path.child(child),
-            format!("{what} {part} in annotation and field must match"),
+            format!("{feature} {part} in annotation and field must match"),
         );
     };
-    let pod = or_default(&spec.security_context);
-    let at = "securityContext.seccompProfile";
-    compare("seccomp", POD_SECCOMP, seccomp(&pod.seccomp_profile), &path.child(at));
-    each_container(spec, path, |container, path| {
-        let own = or_default(&container.security_context);
+    let pod_context = or_default(&spec.security_context);
+    let seccomp_field = "securityContext.seccompProfile";
+    compare(
+        "seccomp",
+        POD_SECCOMP,
+        seccomp_type_and_file(&pod_context.seccomp_profile),
+        &path.child(seccomp_field),
+    );
+    for_each_container(spec, path, |container, path| {
+        let context = or_default(&container.security_context);
         let name = &container.name;
         compare(
             "seccomp",
-            &format!("{SECCOMP}{name}"),
-            seccomp(&own.seccomp_profile),
-            &path.child(at),
+            &format!("{CONTAINER_SECCOMP_PREFIX}{name}"),
+            seccomp_type_and_file(&context.seccomp_profile),
+            &path.child(seccomp_field),
         );
-        let armor = own
+        let app_armor = context
             .app_armor_profile
             .as_ref()
-            .map(|own| (own.type_.as_str(), text(&own.localhost_profile)));
+            .map(|profile| (profile.type_.as_str(), text(&profile.localhost_profile)));
         if !os::is_windows(spec) {
             compare(
                 "apparmor",
-                &format!("{APP_ARMOR}{name}"),
-                armor,
+                &format!("{CONTAINER_APP_ARMOR_PREFIX}{name}"),
+                app_armor,
                 &path.child("securityContext.appArmorProfile"),
             );
         }
@@ -133,22 +145,28 @@ pub(super) fn match_fields(
 
 /// Refuses changes of AppArmor annotations, and of the mirror annotation, which makes
 /// `drain` skip a pod.
-pub(super) fn kept(errors: &mut Errors, new: &ObjectMeta, old: &ObjectMeta) {
-    let keys = new.annotations.iter().chain(&old.annotations).flat_map(|all| all.keys());
-    let changed: BTreeSet<_> = keys.filter(|key| get(new, key) != get(old, key)).collect();
+pub(super) fn reject_protected_annotation_changes(
+    errors: &mut Errors,
+    new: &ObjectMeta,
+    old: &ObjectMeta,
+) {
+    let keys =
+        new.annotations.iter().chain(&old.annotations).flat_map(|annotations| annotations.keys());
+    let changed: BTreeSet<_> =
+        keys.filter(|key| annotation_value(new, key) != annotation_value(old, key)).collect();
     for key in changed {
-        let what = match key.as_str() {
+        let description = match key.as_str() {
             MIRROR => "mirror pod annotation",
-            key if key.starts_with(APP_ARMOR) => "AppArmor annotations",
+            key if key.starts_with(CONTAINER_APP_ARMOR_PREFIX) => "AppArmor annotations",
             _ => continue,
         };
-        let verb = if get(old, key).is_some() { "remove or update" } else { "add" };
-        errors.forbidden(&PATH.key(key), format!("may not {verb} {what}"));
+        let verb = if annotation_value(old, key).is_some() { "remove or update" } else { "add" };
+        errors.forbidden(&ANNOTATIONS_PATH.key(key), format!("may not {verb} {description}"));
     }
 }
 
 /// Type and local name of the profile in an annotation, as the fields spell them.
-fn profile(value: &str) -> Option<(&'static str, &str)> {
+fn parse_profile_annotation(value: &str) -> Option<(&'static str, &str)> {
     match value {
         "unconfined" => Some(("Unconfined", "")),
         "runtime/default" | "docker/default" => Some(("RuntimeDefault", "")),
@@ -156,6 +174,6 @@ fn profile(value: &str) -> Option<(&'static str, &str)> {
     }
 }
 
-fn get<'a>(meta: &'a ObjectMeta, key: &str) -> Option<&'a str> {
+fn annotation_value<'a>(meta: &'a ObjectMeta, key: &str) -> Option<&'a str> {
     meta.annotations.as_ref()?.get(key).map(String::as_str)
 }

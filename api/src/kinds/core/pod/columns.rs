@@ -20,10 +20,14 @@ pub(super) static PRINTER: Printer = Printer {
         Column::wide("Readiness Gates", "Readiness gates that are open, of all."),
     ],
     row: |pod, now| {
-        let summary = summarize(pod);
+        let summary = summarize_pod(pod);
         let restarts = match summary.last_restart {
             Some(last) if summary.restarts > 0 => {
-                format!("{} ({} ago)", summary.restarts, table::since(&Value::from(last), now))
+                format!(
+                    "{} ({} ago)",
+                    summary.restarts,
+                    table::format_time_since(&Value::from(last), now)
+                )
             }
             _ => summary.restarts.to_string(),
         };
@@ -31,57 +35,54 @@ pub(super) static PRINTER: Printer = Printer {
             pod["status"]["podIPs"].get(0).map_or(&pod["status"]["podIP"], |first| &first["ip"]);
         vec![
             table::name(pod),
-            format!("{}/{}", summary.ready, summary.containers).into(),
+            format!("{}/{}", summary.ready_containers, summary.total_containers).into(),
             summary.reason.into(),
             restarts.into(),
             table::age(pod, now),
             table::text_or(ip, NONE).into(),
             table::text_or(&pod["spec"]["nodeName"], NONE).into(),
             table::text_or(&pod["status"]["nominatedNodeName"], NONE).into(),
-            readiness_gates(pod).into(),
+            format_readiness_gates(pod).into(),
         ]
     },
 };
 
 #[derive(Default)]
-struct Summary<'a> {
-    containers: usize,
-    ready: usize,
+struct PodSummary<'a> {
+    total_containers: usize,
+    ready_containers: usize,
     restarts: i64,
     last_restart: Option<&'a str>,
     reason: String,
 }
 
-impl<'a> Summary<'a> {
+impl<'a> PodSummary<'a> {
     fn count_restarts(&mut self, status: &'a Value) {
-        self.restarts += table::number(&status["restartCount"]);
+        self.restarts += table::integer_or_zero(&status["restartCount"]);
         // Times in one format and zone order as text.
         let finished = status["lastState"]["terminated"]["finishedAt"].as_str();
         self.last_restart = self.last_restart.max(finished);
     }
 }
 
-fn summarize(pod: &Value) -> Summary<'_> {
+fn summarize_pod(pod: &Value) -> PodSummary<'_> {
     let spec = &pod["spec"];
     let status = &pod["status"];
-    let mut summary = Summary {
-        containers: items(&spec["containers"]).len()
-            + items(&spec["initContainers"])
-                .iter()
-                .filter(|container| is_sidecar(container))
-                .count(),
-        reason: table::text_or(&status["reason"], table::text_or(&status["phase"], "Unknown"))
-            .to_owned(),
-        ..Summary::default()
+    let sidecars = items(&spec["initContainers"]).iter().filter(|container| is_sidecar(container));
+    let phase = table::text_or(&status["phase"], "Unknown");
+    let mut summary = PodSummary {
+        total_containers: items(&spec["containers"]).len() + sidecars.count(),
+        reason: table::text_or(&status["reason"], phase).to_owned(),
+        ..PodSummary::default()
     };
     if table::condition(pod, "PodScheduled")
         .is_some_and(|condition| condition["reason"] == "SchedulingGated")
     {
         summary.reason = "SchedulingGated".to_owned();
     }
-    let initializing = init_containers(pod, &mut summary);
-    if !initializing || table::holds(pod, "Initialized") {
-        main_containers(pod, &mut summary);
+    let initializing = summarize_init_containers(pod, &mut summary);
+    if !initializing || table::is_condition_true(pod, "Initialized") {
+        summarize_main_containers(pod, &mut summary);
     }
     if is_deleting(pod) {
         if status["reason"] == "NodeLost" {
@@ -100,25 +101,25 @@ fn is_sidecar(container: &Value) -> bool {
 
 /// Summarizes the init containers up to the first unfinished one. Returns whether
 /// there is one.
-fn init_containers<'a>(pod: &'a Value, summary: &mut Summary<'a>) -> bool {
+fn summarize_init_containers<'a>(pod: &'a Value, summary: &mut PodSummary<'a>) -> bool {
     let specs = items(&pod["spec"]["initContainers"]);
     for (index, status) in items(&pod["status"]["initContainerStatuses"]).iter().enumerate() {
         summary.count_restarts(status);
         let sidecar = specs.iter().any(|spec| spec["name"] == status["name"] && is_sidecar(spec));
         let terminated = &status["state"]["terminated"];
         let waiting = &status["state"]["waiting"];
-        if !terminated.is_null() && table::number(&terminated["exitCode"]) == 0 {
+        if !terminated.is_null() && table::integer_or_zero(&terminated["exitCode"]) == 0 {
             continue;
         }
         if sidecar && status["started"] == true {
-            summary.ready += usize::from(status["ready"] == true);
+            summary.ready_containers += usize::from(status["ready"] == true);
             continue;
         }
-        let waits_for = table::text_or(&waiting["reason"], "PodInitializing");
+        let waiting_reason = table::text_or(&waiting["reason"], "PodInitializing");
         summary.reason = if !terminated.is_null() {
-            format!("Init:{}", end_of(terminated))
-        } else if waits_for != "PodInitializing" {
-            format!("Init:{waits_for}")
+            format!("Init:{}", termination_reason(terminated))
+        } else if waiting_reason != "PodInitializing" {
+            format!("Init:{waiting_reason}")
         } else {
             format!("Init:{index}/{}", specs.len())
         };
@@ -127,16 +128,18 @@ fn init_containers<'a>(pod: &'a Value, summary: &mut Summary<'a>) -> bool {
     false
 }
 
-fn main_containers<'a>(pod: &'a Value, summary: &mut Summary<'a>) {
-    // Init containers that have run to their end no longer matter; sidecars do.
-    (summary.restarts, summary.last_restart) = (0, None);
+fn summarize_main_containers<'a>(pod: &'a Value, summary: &mut PodSummary<'a>) {
+    // Count the restarts again. Restarts of completed init containers no longer matter, but
+    // restarts of sidecars do.
+    summary.restarts = 0;
+    summary.last_restart = None;
     let specs = items(&pod["spec"]["initContainers"]);
     for status in items(&pod["status"]["initContainerStatuses"]) {
         if specs.iter().any(|spec| spec["name"] == status["name"] && is_sidecar(spec)) {
             summary.count_restarts(status);
         }
     }
-    let mut running = false;
+    let mut any_running = false;
     // Backwards, so that the first container has the last word.
     for status in items(&pod["status"]["containerStatuses"]).iter().rev() {
         summary.count_restarts(status);
@@ -145,31 +148,33 @@ fn main_containers<'a>(pod: &'a Value, summary: &mut Summary<'a>) {
         if let Some(reason) = waiting["reason"].as_str().filter(|reason| !reason.is_empty()) {
             summary.reason = reason.to_owned();
         } else if !terminated.is_null() {
-            summary.reason = end_of(terminated);
+            summary.reason = termination_reason(terminated);
         } else if status["ready"] == true && !status["state"]["running"].is_null() {
-            running = true;
-            summary.ready += 1;
+            any_running = true;
+            summary.ready_containers += 1;
         }
     }
-    if summary.reason == "Completed" && running {
-        summary.reason = if table::holds(pod, "Ready") { "Running" } else { "NotReady" }.to_owned();
+    if summary.reason == "Completed" && any_running {
+        summary.reason =
+            if table::is_condition_true(pod, "Ready") { "Running" } else { "NotReady" }.to_owned();
     }
 }
 
 /// Reason, signal or exit code of a terminated container.
-fn end_of(terminated: &Value) -> String {
-    match (table::text_or(&terminated["reason"], ""), table::number(&terminated["signal"])) {
-        ("", 0) => format!("ExitCode:{}", table::number(&terminated["exitCode"])),
+fn termination_reason(terminated: &Value) -> String {
+    match (table::text_or(&terminated["reason"], ""), table::integer_or_zero(&terminated["signal"]))
+    {
+        ("", 0) => format!("ExitCode:{}", table::integer_or_zero(&terminated["exitCode"])),
         ("", signal) => format!("Signal:{signal}"),
         (reason, _) => reason.to_owned(),
     }
 }
 
-fn readiness_gates(pod: &Value) -> String {
+fn format_readiness_gates(pod: &Value) -> String {
     let gates = items(&pod["spec"]["readinessGates"]);
-    let open = gates
+    let passed = gates
         .iter()
-        .filter(|gate| table::holds(pod, gate["conditionType"].as_str().unwrap_or("")))
+        .filter(|gate| table::is_condition_true(pod, gate["conditionType"].as_str().unwrap_or("")))
         .count();
-    if gates.is_empty() { NONE.to_owned() } else { format!("{open}/{}", gates.len()) }
+    if gates.is_empty() { NONE.to_owned() } else { format!("{passed}/{}", gates.len()) }
 }

@@ -9,65 +9,65 @@ use k8s_openapi::api::core::v1::{
 
 use super::{env, probe, resources};
 use crate::field::{Errors, Path, list, text};
-use crate::kinds::core::pod::mounts::{volume_devices, volume_mounts};
+use crate::kinds::core::pod::mounts::{validate_volume_devices, validate_volume_mounts};
 use crate::kinds::core::pod::probe::ProbeKind;
-use crate::kinds::core::pod::security::container_context;
-use crate::validation::lists::each;
+use crate::kinds::core::pod::security::validate_container_security_context;
+use crate::validation::lists::validate_each;
 use crate::validation::names;
 
 /// Volumes and settings of the pod that the rules for its containers need.
 pub(crate) struct PodContext<'a> {
     spec: &'a PodSpec,
     volumes: HashMap<&'a str, &'a Volume>,
-    claims: HashSet<&'a str>,
+    resource_claim_names: HashSet<&'a str>,
 }
 
 impl<'a> PodContext<'a> {
-    pub(super) fn of(spec: &'a PodSpec) -> Self {
+    pub(super) fn new(spec: &'a PodSpec) -> Self {
         // Of two volumes with one name, which are refused, the first counts.
         let volumes = list(&spec.volumes).iter().rev();
         let claims = list(&spec.resource_claims).iter();
         PodContext {
             spec,
             volumes: volumes.map(|volume| (volume.name.as_str(), volume)).collect(),
-            claims: claims.map(|claim| claim.name.as_str()).collect(),
+            resource_claim_names: claims.map(|claim| claim.name.as_str()).collect(),
         }
     }
 
-    pub(super) fn volume(&self, name: &str) -> Option<&'a Volume> {
+    pub(super) fn volume_named(&self, name: &str) -> Option<&'a Volume> {
         self.volumes.get(name).copied()
     }
 }
 
 /// Checks the regular containers of a pod. At least one is required.
-pub(super) fn containers(errors: &mut Errors, spec: &PodSpec, path: &Path<'_>) {
+pub(super) fn validate_containers(errors: &mut Errors, spec: &PodSpec, path: &Path<'_>) {
     if spec.containers.is_empty() {
         errors.required(path, "");
         return;
     }
-    let pod = PodContext::of(spec);
+    let pod = PodContext::new(spec);
     let mut seen = BTreeSet::new();
     for (index, container) in spec.containers.iter().enumerate() {
         let path = path.index(index);
-        common(errors, container, &pod, &path);
+        validate_common_fields(errors, container, &pod, &path);
         if !container.name.is_empty() && !seen.insert(container.name.as_str()) {
             errors.duplicate(&path.child("name"), container.name.as_str());
         }
-        lifecycle(errors, container, spec, &path);
+        validate_lifecycle_and_probes(errors, container, spec, &path);
     }
-    host_ports(errors, &spec.containers, 0, path);
+    reject_duplicate_host_ports(errors, &spec.containers, 0, path);
 }
 
 /// Checks the init containers. One with `restartPolicy: Always` is a sidecar and
 /// may have probes and lifecycle handlers like regular containers.
-pub(super) fn init_containers(errors: &mut Errors, spec: &PodSpec, path: &Path<'_>) {
+pub(super) fn validate_init_containers(errors: &mut Errors, spec: &PodSpec, path: &Path<'_>) {
     let containers = list(&spec.init_containers);
-    let pod = PodContext::of(spec);
+    let pod = PodContext::new(spec);
     let mut seen: BTreeSet<&str> =
         spec.containers.iter().map(|container| container.name.as_str()).collect();
     for (index, container) in containers.iter().enumerate() {
         let path = path.index(index);
-        common(errors, container, &pod, &path);
+        validate_common_fields(errors, container, &pod, &path);
         if !container.name.is_empty() && !seen.insert(container.name.as_str()) {
             errors.duplicate(&path.child("name"), container.name.as_str());
         }
@@ -79,7 +79,7 @@ pub(super) fn init_containers(errors: &mut Errors, spec: &PodSpec, path: &Path<'
                     errors.forbidden(&path.child("restartPolicyRules"), detail)
                 });
             }
-            lifecycle(errors, container, spec, &path);
+            validate_lifecycle_and_probes(errors, container, spec, &path);
             continue;
         }
         for (field, present) in [
@@ -97,14 +97,19 @@ pub(super) fn init_containers(errors: &mut Errors, spec: &PodSpec, path: &Path<'
     for (index, container) in containers.iter().enumerate() {
         // Init containers run one after the other, so only the ports of one
         // can clash with each other.
-        host_ports(errors, std::slice::from_ref(container), index, path);
+        reject_duplicate_host_ports(errors, std::slice::from_ref(container), index, path);
     }
 }
 
-fn lifecycle(errors: &mut Errors, container: &Container, spec: &PodSpec, path: &Path<'_>) {
+fn validate_lifecycle_and_probes(
+    errors: &mut Errors,
+    container: &Container,
+    spec: &PodSpec,
+    path: &Path<'_>,
+) {
     if let Some(lifecycle) = &container.lifecycle {
-        let grace = spec.termination_grace_period_seconds.unwrap_or(30);
-        probe::lifecycle(errors, lifecycle, grace, &path.child("lifecycle"));
+        let grace_seconds = spec.termination_grace_period_seconds.unwrap_or(30);
+        probe::validate_lifecycle(errors, lifecycle, grace_seconds, &path.child("lifecycle"));
     }
     for (field, probe, purpose) in [
         ("livenessProbe", &container.liveness_probe, ProbeKind::Liveness),
@@ -112,26 +117,26 @@ fn lifecycle(errors: &mut Errors, container: &Container, spec: &PodSpec, path: &
         ("startupProbe", &container.startup_probe, ProbeKind::Startup),
     ] {
         if let Some(probe) = probe {
-            probe::probe(errors, probe, purpose, &path.child(field));
+            probe::validate_probe(errors, probe, purpose, &path.child(field));
         }
     }
 }
 
 /// Checks the ephemeral containers, which support fewer fields than others.
-pub(super) fn ephemeral_containers(errors: &mut Errors, spec: &PodSpec, path: &Path<'_>) {
+pub(super) fn validate_ephemeral_containers(errors: &mut Errors, spec: &PodSpec, path: &Path<'_>) {
     let init = list(&spec.init_containers);
-    let others: BTreeSet<&str> =
+    let regular_and_init_names: BTreeSet<&str> =
         spec.containers.iter().chain(init).map(|container| container.name.as_str()).collect();
-    let mut seen = others.clone();
-    let pod = PodContext::of(spec);
+    let mut seen = regular_and_init_names.clone();
+    let pod = PodContext::new(spec);
     for (index, container) in list(&spec.ephemeral_containers).iter().enumerate() {
         let path = path.index(index);
-        common(errors, &regular(container), &pod, &path);
+        validate_common_fields(errors, &to_regular_container(container), &pod, &path);
         if !container.name.is_empty() && !seen.insert(container.name.as_str()) {
             errors.duplicate(&path.child("name"), container.name.as_str());
         }
         let target = text(&container.target_container_name);
-        if !target.is_empty() && !others.contains(target) {
+        if !target.is_empty() && !regular_and_init_names.contains(target) {
             errors.not_found(&path.child("targetContainerName"), target);
         }
         for (field, present) in [
@@ -156,15 +161,15 @@ pub(super) fn ephemeral_containers(errors: &mut Errors, spec: &PodSpec, path: &P
                 errors.forbidden(&path.child(field), detail);
             }
         }
-        let mounts = path.child("volumeMounts");
+        let mounts_path = path.child("volumeMounts");
         for (index, mount) in list(&container.volume_mounts).iter().enumerate() {
-            for (field, set) in [
+            for (field, is_set) in [
                 ("subPath", !text(&mount.sub_path).is_empty()),
                 ("subPathExpr", !text(&mount.sub_path_expr).is_empty()),
             ] {
-                if set {
+                if is_set {
                     let detail = "cannot be set for an Ephemeral Container";
-                    errors.forbidden(&mounts.index(index).child(field), detail);
+                    errors.forbidden(&mounts_path.index(index).child(field), detail);
                 }
             }
         }
@@ -173,7 +178,7 @@ pub(super) fn ephemeral_containers(errors: &mut Errors, spec: &PodSpec, path: &P
 
 /// Converts an ephemeral container to a regular one with the fields that the
 /// common rules need.
-pub(super) fn regular(container: &EphemeralContainer) -> Container {
+pub(super) fn to_regular_container(container: &EphemeralContainer) -> Container {
     let container = container.clone();
     Container {
         name: container.name,
@@ -190,15 +195,22 @@ pub(super) fn regular(container: &EphemeralContainer) -> Container {
 }
 
 /// Checks that environment files are in volumes that containers of the pod write.
-fn env_files(errors: &mut Errors, container: &Container, pod: &PodContext<'_>, path: &Path<'_>) {
+fn validate_env_file_volumes(
+    errors: &mut Errors,
+    container: &Container,
+    pod: &PodContext<'_>,
+    path: &Path<'_>,
+) {
     for (index, variable) in list(&container.env).iter().enumerate() {
-        let file = variable.value_from.as_ref().and_then(|from| from.file_key_ref.as_ref());
-        let Some(name) = file.map(|file| &file.volume_name).filter(|name| !name.is_empty()) else {
+        let source = variable.value_from.as_ref();
+        let Some(file) = source.and_then(|source| source.file_key_ref.as_ref()) else { continue };
+        let name = &file.volume_name;
+        if name.is_empty() {
             continue;
-        };
+        }
         let path = path.index(index);
         let path = path.child("valueFrom.fileKeyRef.volumeName");
-        match pod.volume(name) {
+        match pod.volume_named(name) {
             None => errors.not_found(&path, name.as_str()),
             Some(volume) if volume.empty_dir.is_none() => {
                 errors.invalid(&path, name.as_str(), "referenced volume must be of type emptyDir");
@@ -209,7 +221,12 @@ fn env_files(errors: &mut Errors, container: &Container, pod: &PodContext<'_>, p
 }
 
 /// Checks the fields that all types of containers have.
-fn common(errors: &mut Errors, container: &Container, pod: &PodContext<'_>, path: &Path<'_>) {
+fn validate_common_fields(
+    errors: &mut Errors,
+    container: &Container,
+    pod: &PodContext<'_>,
+    path: &Path<'_>,
+) {
     errors.required_format(&path.child("name"), &container.name, names::dns1123_label);
     errors.non_empty(text(&container.image), &path.child("image"));
     errors.required_one_of(
@@ -217,28 +234,43 @@ fn common(errors: &mut Errors, container: &Container, pod: &PodContext<'_>, path
         container.termination_message_policy.as_deref(),
         &["File", "FallbackToLogsOnError"],
     );
-    ports(errors, list(&container.ports), pod, &path.child("ports"));
-    env::variables(errors, list(&container.env), &path.child("env"));
-    env_files(errors, container, pod, &path.child("env"));
-    env::sources(errors, list(&container.env_from), &path.child("envFrom"));
-    volume_mounts(errors, container, pod, &path.child("volumeMounts"));
-    volume_devices(errors, container, pod, &path.child("volumeDevices"));
+    validate_ports(errors, list(&container.ports), pod, &path.child("ports"));
+    env::validate_variables(errors, list(&container.env), &path.child("env"));
+    validate_env_file_volumes(errors, container, pod, &path.child("env"));
+    env::validate_env_from(errors, list(&container.env_from), &path.child("envFrom"));
+    validate_volume_mounts(errors, container, pod, &path.child("volumeMounts"));
+    validate_volume_devices(errors, container, pod, &path.child("volumeDevices"));
     errors.required_one_of(
         &path.child("imagePullPolicy"),
         container.image_pull_policy.as_deref(),
         &["Always", "IfNotPresent", "Never"],
     );
     if let Some(requirements) = &container.resources {
-        resources::requirements(errors, requirements, &pod.claims, &path.child("resources"));
+        resources::validate_container_resources(
+            errors,
+            requirements,
+            &pod.resource_claim_names,
+            &path.child("resources"),
+        );
     }
-    resize_policies(errors, list(&container.resize_policy), pod.spec, &path.child("resizePolicy"));
-    restart_policy(errors, container, path);
+    validate_resize_policies(
+        errors,
+        list(&container.resize_policy),
+        pod.spec,
+        &path.child("resizePolicy"),
+    );
+    validate_restart_policy(errors, container, path);
     if let Some(context) = &container.security_context {
-        container_context(errors, context, &path.child("securityContext"));
+        validate_container_security_context(errors, context, &path.child("securityContext"));
     }
 }
 
-fn ports(errors: &mut Errors, ports: &[ContainerPort], pod: &PodContext<'_>, path: &Path<'_>) {
+fn validate_ports(
+    errors: &mut Errors,
+    ports: &[ContainerPort],
+    pod: &PodContext<'_>,
+    path: &Path<'_>,
+) {
     let mut seen = BTreeSet::new();
     let host_network = pod.spec.host_network == Some(true);
     for (index, port) in ports.iter().enumerate() {
@@ -251,19 +283,19 @@ fn ports(errors: &mut Errors, ports: &[ContainerPort], pod: &PodContext<'_>, pat
             }
             errors.invalid_each(&path.child("name"), name, messages);
         }
-        let number = port.container_port;
-        let host = port.host_port.unwrap_or_default();
-        if number == 0 {
+        let container_port = port.container_port;
+        let host_port = port.host_port.unwrap_or_default();
+        if container_port == 0 {
             errors.required(&path.child("containerPort"), "");
         } else {
-            errors.in_range(&path.child("containerPort"), number, 1, 65535);
+            errors.in_range(&path.child("containerPort"), container_port, 1, 65535);
         }
-        if host != 0 {
-            errors.in_range(&path.child("hostPort"), host, 1, 65535);
+        if host_port != 0 {
+            errors.in_range(&path.child("hostPort"), host_port, 1, 65535);
         }
-        if host_network && host != 0 && host != number {
+        if host_network && host_port != 0 && host_port != container_port {
             let detail = "must match `containerPort` when `hostNetwork` is true";
-            errors.invalid(&path.child("hostPort"), host, detail);
+            errors.invalid(&path.child("hostPort"), host_port, detail);
         }
         errors.required_one_of(
             &path.child("protocol"),
@@ -273,12 +305,17 @@ fn ports(errors: &mut Errors, ports: &[ContainerPort], pod: &PodContext<'_>, pat
     }
 }
 
-/// Refuses host ports that are used twice. `first` is the index of the first
+/// Refuses host ports that are used twice. `first_index` is the index of the first
 /// container.
-fn host_ports(errors: &mut Errors, containers: &[Container], first: usize, path: &Path<'_>) {
+fn reject_duplicate_host_ports(
+    errors: &mut Errors,
+    containers: &[Container],
+    first_index: usize,
+    path: &Path<'_>,
+) {
     let mut seen = BTreeSet::new();
     for (index, container) in containers.iter().enumerate() {
-        let container_path = path.index(first + index);
+        let container_path = path.index(first_index + index);
         let ports_path = container_path.child("ports");
         for (index, port) in list(&container.ports).iter().enumerate() {
             let number = port.host_port.unwrap_or_default();
@@ -293,7 +330,7 @@ fn host_ports(errors: &mut Errors, containers: &[Container], first: usize, path:
     }
 }
 
-fn resize_policies(
+fn validate_resize_policies(
     errors: &mut Errors,
     policies: &[ContainerResizePolicy],
     spec: &PodSpec,
@@ -315,7 +352,7 @@ fn resize_policies(
     }
 }
 
-fn restart_policy(errors: &mut Errors, container: &Container, path: &Path<'_>) {
+fn validate_restart_policy(errors: &mut Errors, container: &Container, path: &Path<'_>) {
     let policy = container.restart_policy.as_deref();
     let policy_path = path.child("restartPolicy");
     errors.one_of(&policy_path, policy, &["Always", "Never", "OnFailure"]);
@@ -325,10 +362,10 @@ fn restart_policy(errors: &mut Errors, container: &Container, path: &Path<'_>) {
     }
     let path = path.child("restartPolicyRules");
     errors.max_items(&path, rules.len(), 20);
-    each(errors, rules, &path, restart_rule);
+    validate_each(errors, rules, &path, validate_restart_rule);
 }
 
-fn restart_rule(errors: &mut Errors, rule: &ContainerRestartRule, path: &Path<'_>) {
+fn validate_restart_rule(errors: &mut Errors, rule: &ContainerRestartRule, path: &Path<'_>) {
     errors.one_of(&path.child("action"), Some(&rule.action), &["Restart"]);
     let path = path.child("exitCodes");
     let Some(codes) = &rule.exit_codes else {

@@ -6,7 +6,7 @@ use k8s_openapi::api::core::v1::{
 };
 
 use crate::field::{Errors, Format, Path, text};
-use crate::kinds::core::pod::security::descending_path;
+use crate::kinds::core::pod::security::validate_relative_path;
 use crate::validation::names;
 
 /// Pod fields that environment variables can refer to.
@@ -52,7 +52,7 @@ const KNOWN_FIELDS: [&str; 16] = [
 ];
 
 /// Container resources that a `resourceFieldRef` can name.
-const RESOURCES: [&str; 6] = [
+const SUPPORTED_RESOURCES: [&str; 6] = [
     "limits.cpu",
     "limits.ephemeral-storage",
     "limits.memory",
@@ -63,42 +63,52 @@ const RESOURCES: [&str; 6] = [
 
 /// Target of a reference to a pod field.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Exposure {
+pub(super) enum ExposedAs {
     Variable,
     File,
 }
 
-pub(super) fn variables(errors: &mut Errors, vars: &[EnvVar], path: &Path<'_>) {
+pub(super) fn validate_variables(errors: &mut Errors, vars: &[EnvVar], path: &Path<'_>) {
     for (index, var) in vars.iter().enumerate() {
         let path = path.index(index);
         errors.required_format(&path.child("name"), &var.name, names::env_var_name);
         if let Some(source) = &var.value_from {
-            value_from(errors, source, !text(&var.value).is_empty(), &path.child("valueFrom"));
+            validate_value_from(
+                errors,
+                source,
+                !text(&var.value).is_empty(),
+                &path.child("valueFrom"),
+            );
         }
     }
 }
 
-fn value_from(errors: &mut Errors, source: &EnvVarSource, has_value: bool, path: &Path<'_>) {
-    let mut sources = 0;
+fn validate_value_from(
+    errors: &mut Errors,
+    source: &EnvVarSource,
+    has_value: bool,
+    path: &Path<'_>,
+) {
+    let mut source_count = 0;
     if let Some(field) = &source.field_ref {
-        sources += 1;
-        field_ref(errors, field, Exposure::Variable, &path.child("fieldRef"));
+        source_count += 1;
+        validate_field_ref(errors, field, ExposedAs::Variable, &path.child("fieldRef"));
     }
     if let Some(resource) = &source.resource_field_ref {
-        sources += 1;
+        source_count += 1;
         let path = path.child("resourceFieldRef");
-        resource_field_ref(errors, resource, Exposure::Variable, &path);
+        validate_resource_field_ref(errors, resource, ExposedAs::Variable, &path);
     }
     if let Some(key) = &source.config_map_key_ref {
-        sources += 1;
-        key_ref(errors, &key.name, &key.key, &path.child("configMapKeyRef"));
+        source_count += 1;
+        validate_key_reference(errors, &key.name, &key.key, &path.child("configMapKeyRef"));
     }
     if let Some(key) = &source.secret_key_ref {
-        sources += 1;
-        key_ref(errors, &key.name, &key.key, &path.child("secretKeyRef"));
+        source_count += 1;
+        validate_key_reference(errors, &key.name, &key.key, &path.child("secretKeyRef"));
     }
     if let Some(file) = &source.file_key_ref {
-        sources += 1;
+        source_count += 1;
         let path = path.child("fileKeyRef");
         for (field, value) in
             [("key", &file.key), ("path", &file.path), ("volumeName", &file.volume_name)]
@@ -108,36 +118,36 @@ fn value_from(errors: &mut Errors, source: &EnvVarSource, has_value: bool, path:
         errors.portability(|errors| {
             errors.optional_format(&path.child("key"), &file.key, names::env_var_name)
         });
-        descending_path(errors, &file.path, &path.child("path"));
+        validate_relative_path(errors, &file.path, &path.child("path"));
     }
-    if sources == 0 {
+    if source_count == 0 {
         let detail = "must specify one of: `fieldRef`, `resourceFieldRef`, `configMapKeyRef`, \
                       `secretKeyRef` or `fileKeyRef`";
         errors.invalid(path, "", detail);
     } else if has_value {
         errors.invalid(path, "", "may not be specified when `value` is not empty");
-    } else if sources > 1 {
+    } else if source_count > 1 {
         errors.invalid(path, "", "may not have more than one field specified at a time");
     }
 }
 
-fn key_ref(errors: &mut Errors, name: &str, key: &str, path: &Path<'_>) {
-    object_name(errors, name, names::dns1123_subdomain, &path.child("name"));
+fn validate_key_reference(errors: &mut Errors, name: &str, key: &str, path: &Path<'_>) {
+    validate_referenced_name(errors, name, names::dns1123_subdomain, &path.child("name"));
     errors.required_format(&path.child("key"), key, names::config_key);
 }
 
 /// Checks the name of a ConfigMap or Secret. An optional one with a bad name is just missing.
-fn object_name(errors: &mut Errors, name: &str, rule: Format, path: &Path<'_>) {
+fn validate_referenced_name(errors: &mut Errors, name: &str, rule: Format, path: &Path<'_>) {
     errors.non_empty(name, path);
     errors.portability(|errors| errors.optional_format(path, name, rule));
 }
 
 /// Checks `envFrom`: whole ConfigMaps and Secrets as environment variables.
-pub(super) fn sources(errors: &mut Errors, sources: &[EnvFromSource], path: &Path<'_>) {
+pub(super) fn validate_env_from(errors: &mut Errors, sources: &[EnvFromSource], path: &Path<'_>) {
     for (index, source) in sources.iter().enumerate() {
-        let item = path.index(index);
+        let item_path = path.index(index);
         let prefix = text(&source.prefix);
-        errors.optional_format(&item.child("prefix"), prefix, names::env_var_name);
+        errors.optional_format(&item_path.child("prefix"), prefix, names::env_var_name);
         let references = [
             ("configMapRef", source.config_map_ref.as_ref().map(|reference| &reference.name)),
             ("secretRef", source.secret_ref.as_ref().map(|reference| &reference.name)),
@@ -146,11 +156,11 @@ pub(super) fn sources(errors: &mut Errors, sources: &[EnvFromSource], path: &Pat
         for (field, name) in references {
             let Some(name) = name else { continue };
             count += 1;
-            object_name(
+            validate_referenced_name(
                 errors,
                 name,
                 |name| names::subdomain_name(name, true),
-                &item.child(field).child("name"),
+                &item_path.child(field).child("name"),
             );
         }
         match count {
@@ -164,10 +174,10 @@ pub(super) fn sources(errors: &mut Errors, sources: &[EnvFromSource], path: &Pat
 }
 
 /// Checks a reference to a field of the pod.
-pub(super) fn field_ref(
+pub(super) fn validate_field_ref(
     errors: &mut Errors,
     reference: &ObjectFieldSelector,
-    shown: Exposure,
+    exposed_as: ExposedAs,
     path: &Path<'_>,
 ) {
     if text(&reference.api_version).is_empty() {
@@ -185,7 +195,7 @@ pub(super) fn field_ref(
         let detail = format!("error converting fieldPath: unsupported pod version: {version}");
         errors.portability(|errors| errors.invalid(&path, field, detail));
     }
-    if let Some((map, key)) = subscript(field) {
+    if let Some((map, key)) = split_map_and_key(field) {
         match map {
             "metadata.annotations" => {
                 errors.invalid_each(&path, key, names::qualified_name(&key.to_lowercase()));
@@ -195,9 +205,9 @@ pub(super) fn field_ref(
         }
         return;
     }
-    let supported: &[&str] = match shown {
-        Exposure::Variable => &ENV_FIELDS,
-        Exposure::File => &VOLUME_FIELDS,
+    let supported: &[&str] = match exposed_as {
+        ExposedAs::Variable => &ENV_FIELDS,
+        ExposedAs::File => &VOLUME_FIELDS,
     };
     if !KNOWN_FIELDS.contains(&field) {
         let detail = format!("error converting fieldPath: field label not supported: {field}");
@@ -208,20 +218,20 @@ pub(super) fn field_ref(
 }
 
 /// Splits `metadata.labels['app']` into the map and the key.
-fn subscript(field: &str) -> Option<(&str, &str)> {
+fn split_map_and_key(field: &str) -> Option<(&str, &str)> {
     let (map, rest) = field.split_once("['")?;
     Some((map, rest.strip_suffix("']")?))
 }
 
 /// Checks a reference to a resource of a container.
-pub(super) fn resource_field_ref(
+pub(super) fn validate_resource_field_ref(
     errors: &mut Errors,
     reference: &ResourceFieldSelector,
-    shown: Exposure,
+    exposed_as: ExposedAs,
     path: &Path<'_>,
 ) {
     let resource = reference.resource.as_str();
-    if shown == Exposure::File && text(&reference.container_name).is_empty() {
+    if exposed_as == ExposedAs::File && text(&reference.container_name).is_empty() {
         errors.required(&path.child("containerName"), "");
     } else if resource.is_empty() {
         errors.required(&path.child("resource"), "");
@@ -230,35 +240,35 @@ pub(super) fn resource_field_ref(
     {
         // Page sizes are the node's matter; any may be named.
     } else {
-        errors.one_of(&path.child("resource"), Some(resource), &RESOURCES);
+        errors.one_of(&path.child("resource"), Some(resource), &SUPPORTED_RESOURCES);
     }
     if let Some(divisor) = &reference.divisor {
-        divisor_of(errors, &divisor.0, resource, &path.child("divisor"));
+        validate_divisor(errors, &divisor.0, resource, &path.child("divisor"));
     }
 }
 
 /// Checks the divisor of a resource value. Zero, the value of a missing divisor,
 /// means one.
-fn divisor_of(errors: &mut Errors, divisor: &str, resource: &str, path: &Path<'_>) {
-    const CPU: [&str; 2] = ["1m", "1"];
-    const BYTES: [&str; 13] =
+fn validate_divisor(errors: &mut Errors, divisor: &str, resource: &str, path: &Path<'_>) {
+    const CPU_DIVISORS: [&str; 2] = ["1m", "1"];
+    const BYTE_DIVISORS: [&str; 13] =
         ["1", "1k", "1M", "1G", "1T", "1P", "1E", "1Ki", "1Mi", "1Gi", "1Ti", "1Pi", "1Ei"];
     if divisor.is_empty() || divisor == "0" {
         return;
     }
     let kind = resource.split_once('.').map_or("", |(_, kind)| kind);
-    if kind == "cpu" && !CPU.contains(&divisor) {
+    if kind == "cpu" && !CPU_DIVISORS.contains(&divisor) {
         errors.invalid(
             path,
             divisor,
             "only divisor's values 1m and 1 are supported with the cpu resource",
         );
     }
-    if kind.starts_with("hugepages-") && !BYTES.contains(&divisor) {
-        let detail = format!("must be one of {}", BYTES.join(", "));
+    if kind.starts_with("hugepages-") && !BYTE_DIVISORS.contains(&divisor) {
+        let detail = format!("must be one of {}", BYTE_DIVISORS.join(", "));
         errors.portability(|errors| errors.invalid(path, divisor, detail));
     }
-    if matches!(kind, "memory" | "ephemeral-storage") && !BYTES.contains(&divisor) {
+    if matches!(kind, "memory" | "ephemeral-storage") && !BYTE_DIVISORS.contains(&divisor) {
         errors.invalid(
             path,
             divisor,

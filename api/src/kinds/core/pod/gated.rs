@@ -13,11 +13,16 @@ use crate::field::{Errors, Path, json, list};
 const ONLY_ADDITIONS: &str = "only additions are allowed (no mutations or deletions)";
 
 /// Checks scheduling gates, which an update can only remove.
-pub(super) fn gates(errors: &mut Errors, new: &PodSpec, old: &PodSpec, path: &Path<'_>) {
-    let old: HashSet<&str> =
+pub(super) fn reject_added_gates(
+    errors: &mut Errors,
+    new: &PodSpec,
+    old: &PodSpec,
+    path: &Path<'_>,
+) {
+    let old_names: HashSet<&str> =
         list(&old.scheduling_gates).iter().map(|gate| gate.name.as_str()).collect();
     for (index, gate) in list(&new.scheduling_gates).iter().enumerate() {
-        if !old.contains(gate.name.as_str()) {
+        if !old_names.contains(gate.name.as_str()) {
             let detail =
                 format!("only deletion is allowed, but found new scheduling gate '{}'", gate.name);
             errors.forbidden(&path.child("schedulingGates").index(index).child("name"), detail);
@@ -25,28 +30,37 @@ pub(super) fn gates(errors: &mut Errors, new: &PodSpec, old: &PodSpec, path: &Pa
     }
 }
 
-/// Checks the node selection of a gated pod, and restores it in `rest`, which the
+/// Checks the node selection of a gated pod, and restores it in `reverted`, which the
 /// caller compares with `old`.
-pub(super) fn narrower(errors: &mut Errors, rest: &mut PodSpec, old: &PodSpec, path: &Path<'_>) {
-    if rest.node_selector != old.node_selector {
-        let new = rest.node_selector.as_ref();
-        let mut wanted = old.node_selector.iter().flatten();
-        if !wanted.all(|(key, value)| new.is_some_and(|new| new.get(key) == Some(value))) {
-            errors.invalid(&path.child("nodeSelector"), json(&new), ONLY_ADDITIONS);
+pub(super) fn validate_and_revert_node_selection(
+    errors: &mut Errors,
+    reverted: &mut PodSpec,
+    old: &PodSpec,
+    path: &Path<'_>,
+) {
+    if reverted.node_selector != old.node_selector {
+        let new_selector = reverted.node_selector.as_ref();
+        let keeps_old_labels = old.node_selector.iter().flatten().all(|(key, value)| {
+            new_selector.is_some_and(|new_selector| new_selector.get(key) == Some(value))
+        });
+        if !keeps_old_labels {
+            errors.invalid(&path.child("nodeSelector"), json(&new_selector), ONLY_ADDITIONS);
         }
-        rest.node_selector.clone_from(&old.node_selector);
+        reverted.node_selector.clone_from(&old.node_selector);
     }
-    let new_affinity = node_affinity(rest).cloned();
+    let new_affinity = node_affinity(reverted).cloned();
     let old_affinity = node_affinity(old);
     if new_affinity.as_ref() != old_affinity {
-        if let Some(old) = old_affinity {
+        if old_affinity.is_some() {
             let path = path.child("affinity.nodeAffinity");
-            terms(errors, required(new_affinity.as_ref()), required(Some(old)), &path);
+            let new_terms = required_selector_terms(new_affinity.as_ref());
+            let old_terms = required_selector_terms(old_affinity);
+            validate_terms_only_narrow(errors, new_terms, old_terms, &path);
         }
-        let affinity = rest.affinity.get_or_insert_default();
+        let affinity = reverted.affinity.get_or_insert_default();
         affinity.node_affinity = old_affinity.cloned();
         if *affinity == Affinity::default() && old.affinity.is_none() {
-            rest.affinity = None;
+            reverted.affinity = None;
         }
     }
 }
@@ -55,7 +69,7 @@ fn node_affinity(spec: &PodSpec) -> Option<&NodeAffinity> {
     spec.affinity.as_ref()?.node_affinity.as_ref()
 }
 
-fn required(affinity: Option<&NodeAffinity>) -> &[NodeSelectorTerm] {
+fn required_selector_terms(affinity: Option<&NodeAffinity>) -> &[NodeSelectorTerm] {
     affinity
         .and_then(|affinity| affinity.required_during_scheduling_ignored_during_execution.as_ref())
         .map_or(&[], |selector| &selector.node_selector_terms)
@@ -63,7 +77,12 @@ fn required(affinity: Option<&NodeAffinity>) -> &[NodeSelectorTerm] {
 
 /// Checks node selector terms. A node has to match one term, so an added term
 /// would widen the choice, while an added requirement narrows it.
-fn terms(errors: &mut Errors, new: &[NodeSelectorTerm], old: &[NodeSelectorTerm], path: &Path<'_>) {
+fn validate_terms_only_narrow(
+    errors: &mut Errors,
+    new: &[NodeSelectorTerm],
+    old: &[NodeSelectorTerm],
+    path: &Path<'_>,
+) {
     let path = path.child("requiredDuringSchedulingIgnoredDuringExecution.nodeSelectorTerms");
     if !old.is_empty() && old.len() != new.len() {
         let detail = "no additions/deletions to non-empty NodeSelectorTerms list are allowed";
@@ -71,20 +90,21 @@ fn terms(errors: &mut Errors, new: &[NodeSelectorTerm], old: &[NodeSelectorTerm]
         return;
     }
     for (index, (new, old)) in new.iter().zip(old).enumerate() {
-        if !only_adds(new, old) {
+        if !only_adds_requirements(new, old) {
             errors.invalid(&path.index(index), json(new), ONLY_ADDITIONS);
         }
     }
 }
 
-fn only_adds(new: &NodeSelectorTerm, old: &NodeSelectorTerm) -> bool {
-    let begins = |new: &Option<Vec<NodeSelectorRequirement>>, old| list(new).starts_with(list(old));
+fn only_adds_requirements(new: &NodeSelectorTerm, old: &NodeSelectorTerm) -> bool {
+    let starts_with_old =
+        |new: &Option<Vec<NodeSelectorRequirement>>, old| list(new).starts_with(list(old));
     // A term without requirements matches no node, so any would widen it.
     let matches_nothing =
         list(&old.match_expressions).is_empty() && list(&old.match_fields).is_empty();
     if matches_nothing {
         return new == old;
     }
-    begins(&new.match_expressions, &old.match_expressions)
-        && begins(&new.match_fields, &old.match_fields)
+    starts_with_old(&new.match_expressions, &old.match_expressions)
+        && starts_with_old(&new.match_fields, &old.match_fields)
 }

@@ -27,7 +27,9 @@ use std::collections::BTreeMap;
 use k8s_openapi::api::core::v1::{Container, Pod, PodCondition, PodSpec, ResourceRequirements};
 use serde_json::Value;
 
-use crate::catalogue::subresources::{PROXY_VERBS, STATUS_VERBS, STREAM_VERBS, status, sub};
+use crate::catalogue::subresources::{
+    PROXY_VERBS, STATUS_VERBS, STREAM_VERBS, new_subresource, status,
+};
 use crate::catalogue::{InitialStatus, Part, Resource, Rules, Typed, Validate};
 use crate::field::{Errors, Path, SPEC, fill, fill_nonzero, json, list, or_default, text};
 use crate::warnings;
@@ -41,30 +43,30 @@ pub(crate) const ENTRY: Resource = Resource {
     short_names: &["po"],
     categories: &["all"],
     subresources: &[
-        sub("attach", "PodAttachOptions", "", "v1", STREAM_VERBS),
-        sub("binding", "Binding", "", "v1", &["create"]),
-        sub("ephemeralcontainers", "Pod", "", "v1", STATUS_VERBS),
-        sub("eviction", "Eviction", "policy", "v1", &["create"]),
-        sub("exec", "PodExecOptions", "", "v1", STREAM_VERBS),
-        sub("log", "Pod", "", "v1", &["get"]),
-        sub("portforward", "PodPortForwardOptions", "", "v1", STREAM_VERBS),
-        sub("proxy", "PodProxyOptions", "", "v1", PROXY_VERBS),
-        sub("resize", "Pod", "", "v1", STATUS_VERBS),
+        new_subresource("attach", "PodAttachOptions", "", "v1", STREAM_VERBS),
+        new_subresource("binding", "Binding", "", "v1", &["create"]),
+        new_subresource("ephemeralcontainers", "Pod", "", "v1", STATUS_VERBS),
+        new_subresource("eviction", "Eviction", "policy", "v1", &["create"]),
+        new_subresource("exec", "PodExecOptions", "", "v1", STREAM_VERBS),
+        new_subresource("log", "Pod", "", "v1", &["get"]),
+        new_subresource("portforward", "PodPortForwardOptions", "", "v1", STREAM_VERBS),
+        new_subresource("proxy", "PodProxyOptions", "", "v1", PROXY_VERBS),
+        new_subresource("resize", "Pod", "", "v1", STATUS_VERBS),
         status("Pod", "", "v1"),
     ],
     behaviour: &Typed::<Pod> {
-        default: Some(default),
+        default: Some(set_defaults),
         status: Some(initial_status),
         rules: Rules { initial_status: InitialStatus::Phase("Pending"), ..Rules::FULL },
         printer: &columns::PRINTER,
-        selectable: POD_FIELDS,
+        selectable: SELECTABLE_FIELDS,
         ..Typed::validated()
     },
     ..Resource::BASE
 };
 
 /// Fields by which pods can be selected.
-const POD_FIELDS: &[&str] = &[
+const SELECTABLE_FIELDS: &[&str] = &[
     "spec.host",
     "spec.hostNetwork",
     "spec.nodeName",
@@ -98,12 +100,12 @@ fn initial_status(pod: Pod) -> Value {
     json(&status)
 }
 
-fn default(pod: &mut Pod) {
+fn set_defaults(pod: &mut Pod) {
     if let Some(status) = &mut pod.status {
-        status::default(status);
+        status::set_defaults(status);
     }
     let spec = pod.spec.get_or_insert_default();
-    defaults::pod_spec(spec);
+    defaults::fill_pod_spec(spec);
     // Upstream reads a negative period as one second.
     spec.termination_grace_period_seconds =
         spec.termination_grace_period_seconds.map(|seconds| if seconds < 0 { 1 } else { seconds });
@@ -111,16 +113,16 @@ fn default(pod: &mut Pod) {
     let host_network = spec.host_network == Some(true);
     let init_containers = spec.init_containers.iter_mut().flatten();
     for container in spec.containers.iter_mut().chain(init_containers) {
-        requests_from_limits(container.resources.as_mut());
+        default_requests_to_limits(container.resources.as_mut());
         if host_network {
-            host_ports(container);
+            default_host_ports(container);
         }
     }
-    pod_level::default(spec);
+    pod_level::set_defaults(spec);
 }
 
 /// Sets missing requests to the limits.
-fn requests_from_limits(resources: Option<&mut ResourceRequirements>) {
+fn default_requests_to_limits(resources: Option<&mut ResourceRequirements>) {
     let Some(resources) = resources else { return };
     let Some(limits) = &resources.limits else { return };
     let requests = resources.requests.get_or_insert_with(BTreeMap::new);
@@ -130,7 +132,7 @@ fn requests_from_limits(resources: Option<&mut ResourceRequirements>) {
 }
 
 /// Sets missing host ports to the container ports, for pods on the host network.
-fn host_ports(container: &mut Container) {
+fn default_host_ports(container: &mut Container) {
     for port in container.ports.iter_mut().flatten() {
         let container_port = port.container_port;
         fill_nonzero(&mut port.host_port, container_port);
@@ -141,8 +143,10 @@ impl Validate for Pod {
     fn validate(errors: &mut Errors, pod: &Self) {
         let spec = &*or_default(&pod.spec);
         let path = Path::root("spec");
-        whole(errors, pod, spec);
-        errors.portability(|errors| annotations::match_fields(errors, &pod.metadata, spec, &path));
+        validate_whole_pod(errors, pod, spec);
+        errors.portability(|errors| {
+            annotations::validate_profiles_match_fields(errors, &pod.metadata, spec, &path)
+        });
         if !list(&spec.ephemeral_containers).is_empty() {
             let detail = "cannot be set on create";
             errors.forbidden(&path.child("ephemeralContainers"), detail);
@@ -157,19 +161,19 @@ impl Validate for Pod {
     fn validate_update(errors: &mut Errors, new: &Self, old: &Self, part: Part) {
         let new_spec = &*or_default(&new.spec);
         let old_spec = &*or_default(&old.spec);
-        annotations::kept(errors, &new.metadata, &old.metadata);
+        annotations::reject_protected_annotation_changes(errors, &new.metadata, &old.metadata);
         if part == Part::Status && new_spec == old_spec {
-            annotations::validate(errors, &new.metadata, new_spec, &annotations::PATH);
+            annotations::validate(errors, &new.metadata, new_spec, &annotations::ANNOTATIONS_PATH);
             let new = or_default(&new.status);
             let old = or_default(&old.status);
             return status::validate(errors, &new, &old, old_spec);
         }
         // Also without a change: that is how the errors of a stored pod are found and excused.
-        whole(errors, new, new_spec);
+        validate_whole_pod(errors, new, new_spec);
         if new_spec == old_spec {
             return;
         }
-        let is_mirror = annotations::is_mirror(&old.metadata);
+        let is_mirror = annotations::is_mirror_pod(&old.metadata);
         let root = Path::root("");
         match part {
             Part::Status => {
@@ -181,22 +185,24 @@ impl Validate for Pod {
             Part::Other("resize") if is_mirror => {
                 errors.forbidden(&root, "static pods cannot be resized")
             }
-            Part::Other("ephemeralcontainers") => update::ephemeral(errors, new_spec, old_spec),
+            Part::Other("ephemeralcontainers") => {
+                update::validate_ephemeral_update(errors, new_spec, old_spec)
+            }
             Part::Other("resize") => resize::validate(errors, new_spec, old_spec),
             // A binding sets the node name, which the main resource must not.
             Part::Other(_) => {}
-            Part::Main => update::main(errors, new_spec, old_spec),
+            Part::Main => update::validate_spec_update(errors, new_spec, old_spec),
         }
     }
 }
 
 /// Checks a pod, new or changed: the rules of templates, and those that templates may break.
-fn whole(errors: &mut Errors, pod: &Pod, spec: &PodSpec) {
-    annotations::validate(errors, &pod.metadata, spec, &annotations::PATH);
+fn validate_whole_pod(errors: &mut Errors, pod: &Pod, spec: &PodSpec) {
+    annotations::validate(errors, &pod.metadata, spec, &annotations::ANNOTATIONS_PATH);
     spec::validate(errors, spec, &SPEC);
-    volume::in_pod(errors, text(&pod.metadata.name), spec);
+    volume::validate_volumes_of_pod(errors, text(&pod.metadata.name), spec);
     // Old templates may have a blank image, which is filled in later.
-    each_container(spec, &SPEC, |container, path| {
+    for_each_container(spec, &SPEC, |container, path| {
         let image = text(&container.image);
         if image.trim() != image {
             errors.invalid(
@@ -206,16 +212,20 @@ fn whole(errors: &mut Errors, pod: &Pod, spec: &PodSpec) {
             );
         }
     });
-    if annotations::is_mirror(&pod.metadata) && !list(&spec.resource_claims).is_empty() {
+    if annotations::is_mirror_pod(&pod.metadata) && !list(&spec.resource_claims).is_empty() {
         let detail = "static pods do not support resource claims";
         errors.portability(|errors| errors.forbidden(&Path::root(""), detail));
     }
 }
 
 /// Visits the init, regular and ephemeral containers of the specification at `path`.
-fn each_container(spec: &PodSpec, path: &Path<'_>, mut visit: impl FnMut(&Container, &Path<'_>)) {
+fn for_each_container(
+    spec: &PodSpec,
+    path: &Path<'_>,
+    mut visit: impl FnMut(&Container, &Path<'_>),
+) {
     let ephemeral: Vec<_> =
-        list(&spec.ephemeral_containers).iter().map(container::regular).collect();
+        list(&spec.ephemeral_containers).iter().map(container::to_regular_container).collect();
     for (field, containers) in [
         ("initContainers", list(&spec.init_containers)),
         ("containers", &spec.containers),

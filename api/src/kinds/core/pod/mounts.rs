@@ -6,9 +6,9 @@ use k8s_openapi::api::core::v1::{Container, VolumeMount};
 
 use crate::field::{Errors, Path, list, text};
 use crate::kinds::core::pod::container::PodContext;
-use crate::kinds::core::pod::security::{descending_path, no_backsteps};
+use crate::kinds::core::pod::security::{reject_parent_dir_components, validate_relative_path};
 
-pub(super) fn volume_mounts(
+pub(super) fn validate_volume_mounts(
     errors: &mut Errors,
     container: &Container,
     pod: &PodContext<'_>,
@@ -22,31 +22,36 @@ pub(super) fn volume_mounts(
         let path = path.index(index);
         if mount.name.is_empty() {
             errors.required(&path.child("name"), "");
-        } else if pod.volume(&mount.name).is_none() {
+        } else if pod.volume_named(&mount.name).is_none() {
             errors.not_found(&path.child("name"), mount.name.as_str());
         }
-        let target = mount.mount_path.as_str();
-        errors.non_empty(target, &path.child("mountPath"));
-        if !seen.insert(target) {
-            errors.invalid(&path.child("mountPath"), target, "must be unique");
+        let mount_path = mount.mount_path.as_str();
+        errors.non_empty(mount_path, &path.child("mountPath"));
+        if !seen.insert(mount_path) {
+            errors.invalid(&path.child("mountPath"), mount_path, "must be unique");
         }
         if device_names.contains(mount.name.as_str()) {
             let detail = "must not already exist in volumeDevices";
             errors.invalid(&path.child("name"), mount.name.as_str(), detail);
         }
-        if device_paths.contains(target) {
+        if device_paths.contains(mount_path) {
             let detail = "must not already exist as a path in volumeDevices";
-            errors.invalid(&path.child("mountPath"), target, detail);
+            errors.invalid(&path.child("mountPath"), mount_path, detail);
         }
-        mount_options(errors, container, mount, &path);
+        validate_mount_options(errors, container, mount, &path);
     }
 }
 
-fn mount_options(errors: &mut Errors, container: &Container, mount: &VolumeMount, path: &Path<'_>) {
+fn validate_mount_options(
+    errors: &mut Errors,
+    container: &Container,
+    mount: &VolumeMount,
+    path: &Path<'_>,
+) {
     let sub_path = text(&mount.sub_path);
     let expression = text(&mount.sub_path_expr);
-    descending_path(errors, sub_path, &path.child("subPath"));
-    descending_path(errors, expression, &path.child("subPathExpr"));
+    validate_relative_path(errors, sub_path, &path.child("subPath"));
+    validate_relative_path(errors, expression, &path.child("subPathExpr"));
     if !sub_path.is_empty() && !expression.is_empty() {
         let detail = "subPathExpr and subPath are mutually exclusive";
         errors.invalid(&path.child("subPathExpr"), expression, detail);
@@ -74,14 +79,14 @@ fn mount_options(errors: &mut Errors, container: &Container, mount: &VolumeMount
     }
 }
 
-pub(super) fn volume_devices(
+pub(super) fn validate_volume_devices(
     errors: &mut Errors,
     container: &Container,
     pod: &PodContext<'_>,
     path: &Path<'_>,
 ) {
     let mounts = list(&container.volume_mounts).iter();
-    let mounted: HashSet<&str> = mounts.map(|mount| mount.mount_path.as_str()).collect();
+    let mount_paths: HashSet<&str> = mounts.map(|mount| mount.mount_path.as_str()).collect();
     let mut names = HashSet::new();
     let mut paths = HashSet::new();
     for (index, device) in list(&container.volume_devices).iter().enumerate() {
@@ -92,27 +97,28 @@ pub(super) fn volume_devices(
         } else if !names.insert(device.name.as_str()) {
             errors.invalid(&name_path, device.name.as_str(), "must be unique");
         }
-        device_source(errors, pod, &device.name, &name_path);
-        let device_path = path.child("devicePath");
+        validate_device_volume(errors, pod, &device.name, &name_path);
+        let device_path_field = path.child("devicePath");
         let target = device.device_path.as_str();
         if target.is_empty() {
-            errors.required(&device_path, "");
+            errors.required(&device_path_field, "");
             continue;
         }
-        errors.portability(|errors| no_backsteps(errors, target, &device_path));
+        errors
+            .portability(|errors| reject_parent_dir_components(errors, target, &device_path_field));
         if !paths.insert(target) {
-            errors.invalid(&device_path, target, "must be unique");
+            errors.invalid(&device_path_field, target, "must be unique");
         }
-        if mounted.contains(target) {
+        if mount_paths.contains(target) {
             let detail = "must not already exist as a path in volumeMounts";
-            errors.invalid(&device_path, target, detail);
+            errors.invalid(&device_path_field, target, detail);
         }
     }
 }
 
 /// Checks that the volume of a device supports block mode.
-fn device_source(errors: &mut Errors, pod: &PodContext<'_>, name: &str, path: &Path<'_>) {
-    match pod.volume(name) {
+fn validate_device_volume(errors: &mut Errors, pod: &PodContext<'_>, name: &str, path: &Path<'_>) {
+    match pod.volume_named(name) {
         None if !name.is_empty() => errors.not_found(path, name),
         Some(volume) if volume.persistent_volume_claim.is_none() && volume.ephemeral.is_none() => {
             let detail = "can only use volume source type of PersistentVolumeClaim or Ephemeral \

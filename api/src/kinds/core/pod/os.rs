@@ -3,7 +3,7 @@
 use k8s_openapi::api::core::v1::{PodSpec, WindowsSecurityContextOptions};
 use serde_json::Value;
 
-use super::each_container;
+use super::for_each_container;
 use crate::field::{Errors, Path, json};
 use crate::validation::names;
 
@@ -14,27 +14,32 @@ pub(super) fn is_windows(spec: &PodSpec) -> bool {
 }
 
 pub(super) fn validate(errors: &mut Errors, spec: &PodSpec, path: &Path<'_>) {
-    windows_options(errors, spec, path);
+    validate_windows_options(errors, spec, path);
     let Some(os) = &spec.os else { return };
-    foreign_fields(errors, &os.name, &json(&spec.security_context), path);
-    each_container(spec, path, |container, path| {
-        foreign_fields(errors, &os.name, &json(&container.security_context), path);
+    reject_fields_of_other_os(errors, &os.name, &json(&spec.security_context), path);
+    for_each_container(spec, path, |container, path| {
+        reject_fields_of_other_os(errors, &os.name, &json(&container.security_context), path);
     });
-    for (field, set) in [
+    for (field, is_set) in [
         ("hostUsers", spec.host_users.is_some()),
         ("hostPID", spec.host_pid == Some(true)),
         ("hostIPC", spec.host_ipc == Some(true)),
         ("shareProcessNamespace", spec.share_process_namespace.is_some()),
         ("resources", spec.resources.is_some()),
     ] {
-        if set && is_windows(spec) {
+        if is_set && is_windows(spec) {
             errors.forbidden(&path.child(field), NOT_ON_WINDOWS);
         }
     }
 }
 
 /// Refuses the fields of a security context that belong to the other system.
-fn foreign_fields(errors: &mut Errors, os: &str, context: &Value, owner: &Path<'_>) {
+fn reject_fields_of_other_os(
+    errors: &mut Errors,
+    os: &str,
+    context: &Value,
+    owner_path: &Path<'_>,
+) {
     for (field, _) in context.as_object().into_iter().flatten() {
         let detail = match (os, field.as_str()) {
             ("linux", "windowsOptions") => "windows options cannot be set for a linux pod",
@@ -43,43 +48,54 @@ fn foreign_fields(errors: &mut Errors, os: &str, context: &Value, owner: &Path<'
             }
             _ => continue,
         };
-        errors.forbidden(&owner.child("securityContext").child(field), detail);
+        errors.forbidden(&owner_path.child("securityContext").child(field), detail);
     }
 }
 
 /// Checks the Windows options. Either all containers are host processes, or none.
-fn windows_options(errors: &mut Errors, spec: &PodSpec, path: &Path<'_>) {
+fn validate_windows_options(errors: &mut Errors, spec: &PodSpec, path: &Path<'_>) {
     const FIELD: &str = "securityContext.windowsOptions";
-    let pod = spec.security_context.as_ref().and_then(|context| context.windows_options.as_ref());
-    account(errors, pod, &path.child(FIELD));
-    let of_pod = pod.and_then(|pod| pod.host_process);
-    let mut any = false;
-    let mut all = true;
-    each_container(spec, path, |container, path| {
+    let pod_options =
+        spec.security_context.as_ref().and_then(|context| context.windows_options.as_ref());
+    validate_windows_account(errors, pod_options, &path.child(FIELD));
+    let pod_host_process = pod_options.and_then(|options| options.host_process);
+    let mut any_host_process = false;
+    let mut all_host_processes = true;
+    for_each_container(spec, path, |container, path| {
         let path = path.child(FIELD);
-        let own = container.security_context.as_ref().and_then(|own| own.windows_options.as_ref());
-        account(errors, own, &path);
-        let on_host = own.and_then(|own| own.host_process).or(of_pod) == Some(true);
-        if let Some(pod) = of_pod.filter(|pod| *pod != on_host) {
-            let detail =
-                format!("pod hostProcess value must be identical if both are specified, was {pod}");
-            errors.invalid(&path.child("hostProcess"), on_host, detail);
+        let context = container.security_context.as_ref();
+        let options = context.and_then(|context| context.windows_options.as_ref());
+        validate_windows_account(errors, options, &path);
+        // A container that does not set `hostProcess` inherits the pod's value.
+        let container_host_process = options.and_then(|options| options.host_process);
+        let is_host_process = container_host_process.or(pod_host_process) == Some(true);
+        if let Some(pod_value) = pod_host_process
+            && pod_value != is_host_process
+        {
+            let detail = format!(
+                "pod hostProcess value must be identical if both are specified, was {pod_value}"
+            );
+            errors.invalid(&path.child("hostProcess"), is_host_process, detail);
         }
-        any |= on_host;
-        all &= on_host;
+        any_host_process |= is_host_process;
+        all_host_processes &= is_host_process;
     });
-    if any && !all {
+    if any_host_process && !all_host_processes {
         let detail = "If pod contains any hostProcess containers then all containers must be \
                       HostProcess containers";
         errors.invalid(path, "", detail);
     }
-    if any && spec.host_network != Some(true) {
+    if any_host_process && spec.host_network != Some(true) {
         let detail = "hostNetwork must be true if pod contains any hostProcess containers";
         errors.invalid(&path.child("hostNetwork"), false, detail);
     }
 }
 
-fn account(errors: &mut Errors, options: Option<&WindowsSecurityContextOptions>, path: &Path<'_>) {
+fn validate_windows_account(
+    errors: &mut Errors,
+    options: Option<&WindowsSecurityContextOptions>,
+    path: &Path<'_>,
+) {
     let Some(options) = options else { return };
     if let Some(name) = &options.gmsa_credential_spec_name {
         errors.format(&path.child("gmsaCredentialSpecName"), name, names::dns1123_subdomain);
@@ -94,20 +110,22 @@ fn account(errors: &mut Errors, options: Option<&WindowsSecurityContextOptions>,
         );
     }
     if let Some(name) = &options.run_as_user_name {
-        errors.format(&path.child("runAsUserName"), name, user_name);
+        errors.format(&path.child("runAsUserName"), name, windows_user_name_errors);
     }
 }
 
 /// The format `USER` or `DOMAIN\USER`.
-fn user_name(name: &str) -> Vec<String> {
-    let (domain, user) =
-        name.split_once('\\').map_or((None, name), |(domain, user)| (Some(domain), user));
+fn windows_user_name_errors(name: &str) -> Vec<String> {
+    let (domain, user) = match name.split_once('\\') {
+        Some((domain, user)) => (Some(domain), user),
+        None => (None, name),
+    };
     let is_domain = |domain: &str| {
-        let net_bios = (1..=15).contains(&domain.chars().count())
+        let is_net_bios_name = (1..=15).contains(&domain.chars().count())
             && !domain.starts_with('.')
             && !domain.contains(|c| "/:*?\"<>|".contains(c));
         let is_label = |label: &str| names::dns1123_label(&label.to_ascii_lowercase()).is_empty();
-        net_bios || (domain.len() < 256 && domain.split('.').all(is_label))
+        is_net_bios_name || (domain.len() < 256 && domain.split('.').all(is_label))
     };
     let problem = if name.contains(|c: char| c.is_ascii_control()) {
         "cannot contain control characters"

@@ -17,15 +17,20 @@ pub(super) enum ProbeKind {
     Startup,
 }
 
-pub(super) fn probe(errors: &mut Errors, probe: &Probe, purpose: ProbeKind, path: &Path<'_>) {
-    let handlers = Handlers {
+pub(super) fn validate_probe(
+    errors: &mut Errors,
+    probe: &Probe,
+    purpose: ProbeKind,
+    path: &Path<'_>,
+) {
+    let actions = HandlerActions {
         exec: probe.exec.as_ref(),
         http_get: probe.http_get.as_ref(),
         tcp_socket: probe.tcp_socket.as_ref(),
         grpc: probe.grpc.as_ref(),
         sleep: None,
     };
-    handlers.check(errors, 0, path);
+    actions.validate(errors, 0, path);
     errors.counts(
         path,
         &[
@@ -36,12 +41,14 @@ pub(super) fn probe(errors: &mut Errors, probe: &Probe, purpose: ProbeKind, path
             ("failureThreshold", probe.failure_threshold),
         ],
     );
-    let grace = path.child("terminationGracePeriodSeconds");
+    let grace_path = path.child("terminationGracePeriodSeconds");
     match probe.termination_grace_period_seconds {
         Some(seconds) if purpose == ProbeKind::Readiness => {
-            errors.invalid(&grace, seconds, "must not be set for readinessProbes");
+            errors.invalid(&grace_path, seconds, "must not be set for readinessProbes");
         }
-        Some(seconds) if seconds <= 0 => errors.invalid(&grace, seconds, "must be greater than 0"),
+        Some(seconds) if seconds <= 0 => {
+            errors.invalid(&grace_path, seconds, "must be greater than 0")
+        }
         _ => {}
     }
     let successes = probe.success_threshold.unwrap_or_default();
@@ -51,29 +58,39 @@ pub(super) fn probe(errors: &mut Errors, probe: &Probe, purpose: ProbeKind, path
 }
 
 /// Checks lifecycle handlers. Each has exactly one action.
-pub(super) fn lifecycle(errors: &mut Errors, lifecycle: &Lifecycle, grace: i64, path: &Path<'_>) {
+pub(super) fn validate_lifecycle(
+    errors: &mut Errors,
+    lifecycle: &Lifecycle,
+    grace_seconds: i64,
+    path: &Path<'_>,
+) {
     for (field, handler) in
         [("postStart", lifecycle.post_start.as_ref()), ("preStop", lifecycle.pre_stop.as_ref())]
     {
         if let Some(handler) = handler {
-            lifecycle_handler(errors, handler, grace, &path.child(field));
+            validate_lifecycle_handler(errors, handler, grace_seconds, &path.child(field));
         }
     }
 }
 
-fn lifecycle_handler(errors: &mut Errors, handler: &LifecycleHandler, grace: i64, path: &Path<'_>) {
-    let handlers = Handlers {
+fn validate_lifecycle_handler(
+    errors: &mut Errors,
+    handler: &LifecycleHandler,
+    grace_seconds: i64,
+    path: &Path<'_>,
+) {
+    let actions = HandlerActions {
         exec: handler.exec.as_ref(),
         http_get: handler.http_get.as_ref(),
         tcp_socket: handler.tcp_socket.as_ref(),
         grpc: None,
         sleep: handler.sleep.as_ref(),
     };
-    handlers.check(errors, grace, path);
+    actions.validate(errors, grace_seconds, path);
 }
 
 /// Possible actions of a probe or handler, exactly one of which is required.
-struct Handlers<'a> {
+struct HandlerActions<'a> {
     exec: Option<&'a ExecAction>,
     http_get: Option<&'a HTTPGetAction>,
     tcp_socket: Option<&'a TCPSocketAction>,
@@ -81,9 +98,9 @@ struct Handlers<'a> {
     sleep: Option<&'a SleepAction>,
 }
 
-impl Handlers<'_> {
-    /// Checks the first action and refuses further ones. `grace` limits a sleep.
-    fn check(&self, errors: &mut Errors, grace: i64, path: &Path<'_>) {
+impl HandlerActions<'_> {
+    /// Checks the first action and refuses further ones. `grace_seconds` limits a sleep.
+    fn validate(&self, errors: &mut Errors, grace_seconds: i64, path: &Path<'_>) {
         let present = [
             ("exec", self.exec.is_some()),
             ("httpGet", self.http_get.is_some()),
@@ -94,26 +111,32 @@ impl Handlers<'_> {
         let mut chosen = present.iter().filter(|(_, present)| *present).map(|(field, _)| *field);
         match chosen.next() {
             None => errors.required(path, "must specify a handler type"),
-            Some(field) => self.check_one(errors, field, grace, &path.child(field)),
+            Some(field) => self.validate_action(errors, field, grace_seconds, &path.child(field)),
         }
         for field in chosen {
             errors.forbidden(&path.child(field), "may not specify more than 1 handler type");
         }
     }
 
-    fn check_one(&self, errors: &mut Errors, field: &str, grace: i64, path: &Path<'_>) {
+    fn validate_action(
+        &self,
+        errors: &mut Errors,
+        field: &str,
+        grace_seconds: i64,
+        path: &Path<'_>,
+    ) {
         match field {
             "exec" if self.exec.is_some_and(|action| list(&action.command).is_empty()) => {
                 errors.required(&path.child("command"), "");
             }
             "httpGet" => {
                 if let Some(action) = self.http_get {
-                    http_get(errors, action, path);
+                    validate_http_get(errors, action, path);
                 }
             }
             "tcpSocket" => {
                 if let Some(action) = self.tcp_socket {
-                    port(errors, &action.port, &path.child("port"));
+                    validate_port_number_or_name(errors, &action.port, &path.child("port"));
                 }
             }
             "grpc" => {
@@ -123,11 +146,11 @@ impl Handlers<'_> {
             }
             "sleep" => {
                 if let Some(action) = self.sleep
-                    && !(0..=grace).contains(&action.seconds)
+                    && !(0..=grace_seconds).contains(&action.seconds)
                 {
                     let detail = format!(
                         "must be non-negative and less than terminationGracePeriodSeconds \
-                         ({grace})"
+                         ({grace_seconds})"
                     );
                     errors.invalid(path, action.seconds, detail);
                 }
@@ -137,9 +160,9 @@ impl Handlers<'_> {
     }
 }
 
-fn http_get(errors: &mut Errors, action: &HTTPGetAction, path: &Path<'_>) {
+fn validate_http_get(errors: &mut Errors, action: &HTTPGetAction, path: &Path<'_>) {
     errors.non_empty(text(&action.path), &path.child("path"));
-    port(errors, &action.port, &path.child("port"));
+    validate_port_number_or_name(errors, &action.port, &path.child("port"));
     let scheme = action.scheme.as_deref().unwrap_or_default();
     errors.one_of(&path.child("scheme"), Some(scheme), &["HTTP", "HTTPS"]);
     for header in list(&action.http_headers) {
@@ -148,7 +171,7 @@ fn http_get(errors: &mut Errors, action: &HTTPGetAction, path: &Path<'_>) {
 }
 
 /// A port of a container, by number or name.
-fn port(errors: &mut Errors, port: &IntOrString, path: &Path<'_>) {
+fn validate_port_number_or_name(errors: &mut Errors, port: &IntOrString, path: &Path<'_>) {
     match port {
         IntOrString::Int(number) => errors.in_range(path, *number, 1, 65535),
         IntOrString::String(name) => errors.format(path, name, names::port_name),

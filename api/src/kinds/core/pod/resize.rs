@@ -8,37 +8,40 @@ use crate::field::{Errors, Path, list, or_default};
 /// Checks a resize, which changes only the CPU and memory of containers.
 pub(super) fn validate(errors: &mut Errors, new: &PodSpec, old: &PodSpec) {
     let path = Path::root("spec");
-    let all = same_containers(errors, &new.containers, &old.containers, "containers");
+    let containers_match =
+        validate_same_container_names(errors, &new.containers, &old.containers, "containers");
     let new_init = list(&new.init_containers);
     let old_init = list(&old.init_containers);
-    if !same_containers(errors, new_init, old_init, "initContainers") || !all {
+    let init_containers_match =
+        validate_same_container_names(errors, new_init, old_init, "initContainers");
+    if !containers_match || !init_containers_match {
         return;
     }
     if os::is_windows(old) {
         return errors.forbidden(&Path::root(""), "windows pods cannot be resized");
     }
-    if pod_level::is_set(old) {
+    if pod_level::has_pod_level_resources(old) {
         return errors
             .forbidden(&Path::root(""), "pods with pod-level resources cannot be resized");
     }
-    let mut rest = new.clone();
-    let new_init = rest.init_containers.as_deref_mut().unwrap_or_default();
+    let mut reverted = new.clone();
+    let new_init = reverted.init_containers.as_deref_mut().unwrap_or_default();
     for (new, old) in new_init.iter_mut().zip(old_init) {
         if old.restart_policy.as_deref() == Some("Always") {
-            kept(errors, new, old, &path);
-            restore_resizable(new, old);
+            reject_removed_resources(errors, new, old, &path);
+            revert_cpu_and_memory(new, old);
         } else if new != old {
             let detail = "resources for non-sidecar init containers are immutable";
             errors.forbidden(&path, detail);
             new.clone_from(old);
         }
     }
-    for (new, old) in rest.containers.iter_mut().zip(&old.containers) {
-        kept(errors, new, old, &path);
-        restore_resizable(new, old);
+    for (new, old) in reverted.containers.iter_mut().zip(&old.containers) {
+        reject_removed_resources(errors, new, old, &path);
+        revert_cpu_and_memory(new, old);
     }
-    rest.resources.clone_from(&old.resources);
-    if rest != *old {
+    reverted.resources.clone_from(&old.resources);
+    if reverted != *old {
         errors.forbidden(&path, "only cpu and memory resources are mutable");
     }
     if resources::qos_class(new) != resources::qos_class(old) {
@@ -48,17 +51,22 @@ pub(super) fn validate(errors: &mut Errors, new: &PodSpec, old: &PodSpec) {
 }
 
 /// Whether a resize names the containers of the pod.
-fn same_containers(errors: &mut Errors, new: &[Container], old: &[Container], what: &str) -> bool {
+fn validate_same_container_names(
+    errors: &mut Errors,
+    new: &[Container],
+    old: &[Container],
+    field: &str,
+) -> bool {
     let spec = Path::root("spec");
-    let path = spec.child(what);
+    let path = spec.child(field);
     if new.len() != old.len() {
-        errors.forbidden(&path, format!("{what} may not be added or removed on resize"));
+        errors.forbidden(&path, format!("{field} may not be added or removed on resize"));
         return false;
     }
     let mut same = true;
     for (index, (new, old)) in new.iter().zip(old).enumerate() {
         if new.name != old.name {
-            let detail = format!("{what} may not be renamed or reordered on resize");
+            let detail = format!("{field} may not be renamed or reordered on resize");
             errors.forbidden(&path.index(index).child("name"), detail);
             same = false;
         }
@@ -68,22 +76,27 @@ fn same_containers(errors: &mut Errors, new: &[Container], old: &[Container], wh
 
 /// Refuses to remove requests and limits. They can be changed and added, but not
 /// every runtime can remove a limit.
-fn kept(errors: &mut Errors, new: &Container, old: &Container, path: &Path<'_>) {
+fn reject_removed_resources(
+    errors: &mut Errors,
+    new: &Container,
+    old: &Container,
+    path: &Path<'_>,
+) {
     let new = or_default(&new.resources);
     let old = or_default(&old.resources);
     let lists = [("limits", &new.limits, &old.limits), ("requests", &new.requests, &old.requests)];
-    for (what, new, old) in lists {
-        let gone = old.iter().flat_map(|old| old.keys()).any(|name| {
+    for (field, new, old) in lists {
+        let any_removed = old.iter().flat_map(|old| old.keys()).any(|name| {
             matches!(name.as_str(), "cpu" | "memory")
                 && new.as_ref().is_none_or(|new| !new.contains_key(name))
         });
-        if gone {
-            errors.forbidden(path, format!("resource {what} cannot be removed"));
+        if any_removed {
+            errors.forbidden(path, format!("resource {field} cannot be removed"));
         }
     }
 }
 
-fn restore_resizable(new: &mut Container, old: &Container) {
+fn revert_cpu_and_memory(new: &mut Container, old: &Container) {
     let Some(resources) = &mut new.resources else {
         new.resources.clone_from(&old.resources);
         return;

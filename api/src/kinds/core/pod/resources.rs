@@ -15,27 +15,31 @@ use crate::validation::names;
 /// Quantities by resource name.
 pub(crate) type ResourceList = BTreeMap<String, Quantity>;
 
-fn parse(quantity: &Quantity) -> Result<Amount, ParseError> {
+fn parse_quantity(quantity: &Quantity) -> Result<Amount, ParseError> {
     quantity.0.parse()
 }
 
 /// Whether a quantity is negative or malformed.
 pub(crate) fn is_negative(quantity: &Quantity) -> bool {
-    parse(quantity).map_or(true, Amount::is_negative)
+    parse_quantity(quantity).map_or(true, Amount::is_negative)
 }
 
 pub(crate) fn is_positive(quantity: &Quantity) -> bool {
-    parse(quantity).is_ok_and(|amount| amount > Amount::ZERO)
+    parse_quantity(quantity).is_ok_and(|amount| amount > Amount::ZERO)
 }
 
 /// The order of two quantities; `None` when one is malformed.
-pub(crate) fn compare(left: &Quantity, right: &Quantity) -> Option<Ordering> {
-    Some(parse(left).ok()?.cmp(&parse(right).ok()?))
+pub(crate) fn compare_quantities(left: &Quantity, right: &Quantity) -> Option<Ordering> {
+    Some(parse_quantity(left).ok()?.cmp(&parse_quantity(right).ok()?))
 }
 
 /// Checks that a quantity is well formed and not negative.
-pub(crate) fn non_negative(errors: &mut Errors, quantity: &Quantity, path: &Path<'_>) {
-    match parse(quantity) {
+pub(crate) fn validate_non_negative_quantity(
+    errors: &mut Errors,
+    quantity: &Quantity,
+    path: &Path<'_>,
+) {
+    match parse_quantity(quantity) {
         Err(error) => errors.invalid(path, quantity.0.as_str(), error.to_string()),
         Ok(amount) if amount.is_negative() => {
             errors.invalid(path, quantity.0.as_str(), "must be greater than or equal to 0");
@@ -46,17 +50,24 @@ pub(crate) fn non_negative(errors: &mut Errors, quantity: &Quantity, path: &Path
 
 /// Checks the quantity of one resource. It cannot be negative, and countable
 /// resources need whole numbers.
-pub(crate) fn amount(errors: &mut Errors, name: &str, quantity: &Quantity, path: &Path<'_>) {
-    non_negative(errors, quantity, path);
-    let whole = |amount: Amount| Amount::from_units(amount.units()) == amount;
-    if is_integer_resource(name) && parse(quantity).is_ok_and(|amount| !whole(amount)) {
+pub(crate) fn validate_resource_quantity(
+    errors: &mut Errors,
+    name: &str,
+    quantity: &Quantity,
+    path: &Path<'_>,
+) {
+    validate_non_negative_quantity(errors, quantity, path);
+    let is_whole_number = |amount: Amount| Amount::from_units(amount.units()) == amount;
+    if is_integer_resource(name)
+        && parse_quantity(quantity).is_ok_and(|amount| !is_whole_number(amount))
+    {
         errors.invalid(path, quantity.0.as_str(), "must be an integer");
     }
 }
 
 /// Whether a resource is countable: objects in quotas, and devices.
 fn is_integer_resource(name: &str) -> bool {
-    is_extended(name)
+    is_extended_resource(name)
         || matches!(
             name,
             "pods"
@@ -72,26 +83,26 @@ fn is_integer_resource(name: &str) -> bool {
 }
 
 /// Whether a device plugin or an administrator defined the resource.
-fn is_extended(name: &str) -> bool {
-    !is_native(name) && !name.starts_with("requests.")
+fn is_extended_resource(name: &str) -> bool {
+    !is_native_resource(name) && !name.starts_with("requests.")
 }
 
 /// Whether Kubernetes defines the resource.
-pub(crate) fn is_native(name: &str) -> bool {
+pub(crate) fn is_native_resource(name: &str) -> bool {
     !name.contains('/') || name.contains("kubernetes.io/")
 }
 
 /// Whether a request may be less than its limit.
-pub(crate) fn overcommits(name: &str) -> bool {
-    !is_extended(name) && !is_huge_page(name)
+pub(crate) fn allows_overcommit(name: &str) -> bool {
+    !is_extended_resource(name) && !is_huge_page(name)
 }
 
 /// Rounds amounts up to thousandths, the precision of every list of resources.
-pub(crate) fn round_up<const N: usize>(lists: [&mut Option<ResourceList>; N]) {
+pub(crate) fn round_up_to_millis<const N: usize>(lists: [&mut Option<ResourceList>; N]) {
     for quantity in lists.into_iter().flatten().flat_map(BTreeMap::values_mut) {
         // Only these canonical spellings can be finer.
         if (quantity.0.ends_with(['u', 'n']) || quantity.0.contains("e-"))
-            && let Ok(amount) = parse(quantity)
+            && let Ok(amount) = parse_quantity(quantity)
             && amount != Amount::from_millis(amount.millis())
         {
             quantity.0 = Amount::from_millis(amount.millis()).to_string();
@@ -105,45 +116,48 @@ pub(crate) fn is_huge_page(name: &str) -> bool {
 
 /// Checks a resource name. It is a qualified name, and a standard resource if it
 /// has no domain.
-pub(crate) fn container_resource(errors: &mut Errors, name: &str, path: &Path<'_>) {
+pub(crate) fn validate_container_resource_name(errors: &mut Errors, name: &str, path: &Path<'_>) {
     let messages = names::qualified_name(name);
     let well_formed = messages.is_empty();
     errors.invalid_each(path, name, messages);
-    if well_formed && !name.contains('/') && !is_container_resource(name) {
+    if well_formed && !name.contains('/') && !is_standard_container_resource(name) {
         errors.invalid(path, name, "must be a standard resource for containers");
     }
-    let fits_quotas =
-        || is_extended(name) && names::qualified_name(&format!("requests.{name}")).is_empty();
-    if well_formed && !is_native(name) && !fits_quotas() {
+    let is_usable_in_quotas = || {
+        is_extended_resource(name) && names::qualified_name(&format!("requests.{name}")).is_empty()
+    };
+    if well_formed && !is_native_resource(name) && !is_usable_in_quotas() {
         let detail = "doesn't follow extended resource name standard";
         errors.portability(|errors| errors.invalid(path, name, detail));
     }
 }
 
-fn is_container_resource(name: &str) -> bool {
+fn is_standard_container_resource(name: &str) -> bool {
     matches!(name, "cpu" | "memory" | "ephemeral-storage") || is_huge_page(name)
 }
 
 /// Checks the requests and limits of a container. `pod_claims` are the names of
 /// the pod's resource claims.
-pub(super) fn requirements(
+pub(super) fn validate_container_resources(
     errors: &mut Errors,
     requirements: &ResourceRequirements,
     pod_claims: &HashSet<&str>,
     path: &Path<'_>,
 ) {
-    amounts(errors, requirements, path);
-    consistent(errors, requirements, path);
-    let claims = path.child("claims");
+    validate_names_and_quantities(errors, requirements, path);
+    validate_requests_against_limits(errors, requirements, path);
+    let claims_path = path.child("claims");
     let mut seen = HashMap::<&str, HashSet<&str>>::new();
     for (index, claim) in list(&requirements.claims).iter().enumerate() {
-        let path = claims.index(index);
+        let path = claims_path.index(index);
         errors.portability(|errors| {
             // No request means all requests of the claim.
             let request = text(&claim.request);
-            let earlier = seen.entry(&claim.name).or_default();
+            let seen_requests = seen.entry(&claim.name).or_default();
             errors.optional_format(&path.child("request"), request, names::dns1123_label);
-            if !earlier.insert(request) || (earlier.len() > 1 && earlier.contains("")) {
+            if !seen_requests.insert(request)
+                || (seen_requests.len() > 1 && seen_requests.contains(""))
+            {
                 errors.duplicate(&path, claim.name.as_str());
             }
         });
@@ -156,7 +170,7 @@ pub(super) fn requirements(
 }
 
 /// Checks the requests and limits of a pod as a whole.
-pub(super) fn pod_requirements(
+pub(super) fn validate_pod_level_resources(
     errors: &mut Errors,
     requirements: &ResourceRequirements,
     path: &Path<'_>,
@@ -173,81 +187,98 @@ pub(super) fn pod_requirements(
     if !list(&requirements.claims).is_empty() {
         errors.forbidden(&path.child("claims"), "claims may not be set for Resources at pod-level");
     }
-    amounts(errors, requirements, path);
-    errors.portability(|errors| consistent(errors, requirements, path));
+    validate_names_and_quantities(errors, requirements, path);
+    errors.portability(|errors| validate_requests_against_limits(errors, requirements, path));
 }
 
-fn amounts(errors: &mut Errors, set: &ResourceRequirements, path: &Path<'_>) {
-    for (field, amounts) in [("limits", &set.limits), ("requests", &set.requests)] {
+fn validate_names_and_quantities(
+    errors: &mut Errors,
+    requirements: &ResourceRequirements,
+    path: &Path<'_>,
+) {
+    for (field, amounts) in [("limits", &requirements.limits), ("requests", &requirements.requests)]
+    {
         let path = path.child(field);
         for (name, quantity) in amounts.iter().flatten() {
             let path = path.key(name);
-            container_resource(errors, name, &path);
-            amount(errors, name, quantity, &path);
-            errors.portability(|errors| whole_pages(errors, name, quantity, &path));
+            validate_container_resource_name(errors, name, &path);
+            validate_resource_quantity(errors, name, quantity, &path);
+            errors.portability(|errors| validate_huge_page_multiple(errors, name, quantity, &path));
         }
     }
 }
 
 /// Checks requests against limits.
-fn consistent(errors: &mut Errors, requirements: &ResourceRequirements, path: &Path<'_>) {
+fn validate_requests_against_limits(
+    errors: &mut Errors,
+    requirements: &ResourceRequirements,
+    path: &Path<'_>,
+) {
     let limits = &*or_default(&requirements.limits);
     let requests = &*or_default(&requirements.requests);
     let limits_path = path.child("limits");
     let requests_path = path.child("requests");
     for (name, request) in requests {
-        let overcommits = overcommits(name);
+        let may_overcommit = allows_overcommit(name);
         let Some(limit) = limits.get(name) else {
-            if !overcommits {
+            if !may_overcommit {
                 let detail = "Limit must be set for non overcommitable resources";
                 errors.required(&limits_path, detail);
             }
             continue;
         };
-        let order = compare(request, limit);
-        if !overcommits && order.is_some_and(Ordering::is_ne) {
+        let order = compare_quantities(request, limit);
+        if !may_overcommit && order.is_some_and(Ordering::is_ne) {
             let detail = format!("must be equal to {name} limit of {}", limit.0);
             errors.invalid(&requests_path, request.0.as_str(), detail);
-        } else if overcommits && order == Some(Ordering::Greater) {
+        } else if may_overcommit && order == Some(Ordering::Greater) {
             let detail = messages::above_limit(name, &limit.0);
             errors.invalid(&requests_path, request.0.as_str(), detail);
         }
     }
-    let has =
-        |wanted: fn(&str) -> bool| limits.keys().chain(requests.keys()).any(|name| wanted(name));
-    if has(is_huge_page) && !has(|name| matches!(name, "cpu" | "memory")) {
+    let has_resource = |is_wanted: fn(&str) -> bool| {
+        limits.keys().chain(requests.keys()).any(|name| is_wanted(name))
+    };
+    if has_resource(is_huge_page) && !has_resource(|name| matches!(name, "cpu" | "memory")) {
         errors.forbidden(path, "HugePages require cpu or memory");
     }
 }
 
 /// Checks that an amount of huge pages is a multiple of their size.
-fn whole_pages(errors: &mut Errors, name: &str, quantity: &Quantity, path: &Path<'_>) {
+fn validate_huge_page_multiple(
+    errors: &mut Errors,
+    name: &str,
+    quantity: &Quantity,
+    path: &Path<'_>,
+) {
     let Some(size) = name.strip_prefix("hugepages-") else { return };
-    let size = size
-        .parse::<Amount>()
-        .ok()
-        .filter(|size| Amount::from_units(size.units()) == *size)
-        .map_or(0, Amount::units);
-    if size <= 0 || parse(quantity).is_ok_and(|amount| amount.units() % size != 0) {
+    // A malformed or fractional page size becomes 0, which is rejected below.
+    let page_bytes = match size.parse::<Amount>() {
+        Ok(size) if Amount::from_units(size.units()) == size => size.units(),
+        _ => 0,
+    };
+    if page_bytes <= 0
+        || parse_quantity(quantity).is_ok_and(|amount| amount.units() % page_bytes != 0)
+    {
         let detail = format!("{} is not positive integer multiple of {name}", quantity.0);
         errors.invalid(path, quantity.0.as_str(), detail);
     }
 }
 
 /// Checks the overhead of the pod's sandbox, by the rules of limits.
-pub(crate) fn overhead(errors: &mut Errors, overhead: &ResourceList, path: &Path<'_>) {
+pub(crate) fn validate_pod_overhead(errors: &mut Errors, overhead: &ResourceList, path: &Path<'_>) {
     let limits = ResourceRequirements { limits: Some(overhead.clone()), ..Default::default() };
-    amounts(errors, &limits, path);
-    errors.portability(|errors| consistent(errors, &limits, path));
+    validate_names_and_quantities(errors, &limits, path);
+    errors.portability(|errors| validate_requests_against_limits(errors, &limits, path));
 }
 
 /// QoS class of a pod: `Guaranteed` when the CPU and memory limits of every
 /// container equal its requests, `BestEffort` when no container has any, else
 /// `Burstable`.
 pub fn qos_class(spec: &PodSpec) -> &'static str {
-    const COUNTED: [&str; 2] = ["cpu", "memory"];
+    const QOS_RESOURCES: [&str; 2] = ["cpu", "memory"];
     let containers = spec.containers.iter().chain(list(&spec.init_containers));
-    let sets: Vec<&ResourceRequirements> = match &spec.resources {
+    let all_requirements: Vec<&ResourceRequirements> = match &spec.resources {
         Some(pod) if pod.limits.is_some() || pod.requests.is_some() => vec![pod],
         _ => {
             const NONE: &ResourceRequirements =
@@ -255,24 +286,30 @@ pub fn qos_class(spec: &PodSpec) -> &'static str {
             containers.map(|container| container.resources.as_ref().unwrap_or(NONE)).collect()
         }
     };
-    let positive = |amounts: &Option<ResourceList>, name: &str| {
-        amounts.as_ref().and_then(|amounts| amounts.get(name)).filter(|q| is_positive(q)).cloned()
+    let positive_quantity = |amounts: &Option<ResourceList>, name: &str| {
+        amounts
+            .as_ref()
+            .and_then(|amounts| amounts.get(name))
+            .filter(|quantity| is_positive(quantity))
+            .cloned()
     };
-    let mut any = false;
-    let mut all = true;
-    for set in sets {
-        for name in COUNTED {
-            let request = positive(&set.requests, name);
-            let limit = positive(&set.limits, name);
-            any |= request.is_some() || limit.is_some();
-            all &= match (&request, &limit) {
-                (Some(request), Some(limit)) => compare(request, limit) == Some(Ordering::Equal),
+    let mut any_request_or_limit = false;
+    let mut all_guaranteed = true;
+    for requirements in all_requirements {
+        for name in QOS_RESOURCES {
+            let request = positive_quantity(&requirements.requests, name);
+            let limit = positive_quantity(&requirements.limits, name);
+            any_request_or_limit |= request.is_some() || limit.is_some();
+            all_guaranteed &= match (&request, &limit) {
+                (Some(request), Some(limit)) => {
+                    compare_quantities(request, limit) == Some(Ordering::Equal)
+                }
                 (None, Some(_)) => true,
                 (_, None) => false,
             };
         }
     }
-    match (any, all) {
+    match (any_request_or_limit, all_guaranteed) {
         (false, _) => "BestEffort",
         (true, true) => "Guaranteed",
         (true, false) => "Burstable",

@@ -9,19 +9,19 @@ use k8s_openapi::api::core::v1::{
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 
 use crate::field::{Errors, Path, json, list, text};
-use crate::validation::lists::each;
+use crate::validation::lists::validate_each;
 use crate::validation::{meta, names};
 
-pub(crate) const EFFECTS: [&str; 3] = ["NoSchedule", "PreferNoSchedule", "NoExecute"];
+pub(crate) const TAINT_EFFECTS: [&str; 3] = ["NoSchedule", "PreferNoSchedule", "NoExecute"];
 
 /// Checks node affinity, pod affinity and pod anti-affinity.
-pub(super) fn affinity(errors: &mut Errors, affinity: Option<&Affinity>, path: &Path<'_>) {
+pub(super) fn validate_affinity(errors: &mut Errors, affinity: Option<&Affinity>, path: &Path<'_>) {
     let Some(affinity) = affinity else { return };
     if let Some(node) = &affinity.node_affinity {
-        node_affinity(errors, node, &path.child("nodeAffinity"));
+        validate_node_affinity(errors, node, &path.child("nodeAffinity"));
     }
     if let Some(pod) = &affinity.pod_affinity {
-        pod_affinity(
+        validate_pod_affinity(
             errors,
             list(&pod.required_during_scheduling_ignored_during_execution),
             list(&pod.preferred_during_scheduling_ignored_during_execution),
@@ -29,7 +29,7 @@ pub(super) fn affinity(errors: &mut Errors, affinity: Option<&Affinity>, path: &
         );
     }
     if let Some(pod) = &affinity.pod_anti_affinity {
-        pod_affinity(
+        validate_pod_affinity(
             errors,
             list(&pod.required_during_scheduling_ignored_during_execution),
             list(&pod.preferred_during_scheduling_ignored_during_execution),
@@ -38,41 +38,45 @@ pub(super) fn affinity(errors: &mut Errors, affinity: Option<&Affinity>, path: &
     }
 }
 
-fn node_affinity(errors: &mut Errors, affinity: &NodeAffinity, path: &Path<'_>) {
+fn validate_node_affinity(errors: &mut Errors, affinity: &NodeAffinity, path: &Path<'_>) {
     if let Some(selector) = &affinity.required_during_scheduling_ignored_during_execution {
         let path = path.child("requiredDuringSchedulingIgnoredDuringExecution");
-        node_selector(errors, selector, &path);
+        validate_node_selector(errors, selector, &path);
     }
     let path = path.child("preferredDuringSchedulingIgnoredDuringExecution");
     let terms = list(&affinity.preferred_during_scheduling_ignored_during_execution);
     for (index, term) in terms.iter().enumerate() {
         let path = path.index(index);
-        weight(errors, term.weight, &path);
-        node_selector_term(errors, &term.preference, &path.child("preference"));
+        validate_weight(errors, term.weight, &path);
+        validate_node_selector_term(errors, &term.preference, &path.child("preference"));
     }
 }
 
-fn weight(errors: &mut Errors, weight: i32, path: &Path<'_>) {
+fn validate_weight(errors: &mut Errors, weight: i32, path: &Path<'_>) {
     if !(1..=100).contains(&weight) {
         errors.invalid(&path.child("weight"), weight, "must be in the range 1-100");
     }
 }
 
 /// Checks a node selector. At least one term is required.
-pub(crate) fn node_selector(errors: &mut Errors, selector: &NodeSelector, path: &Path<'_>) {
+pub(crate) fn validate_node_selector(
+    errors: &mut Errors,
+    selector: &NodeSelector,
+    path: &Path<'_>,
+) {
     let path = path.child("nodeSelectorTerms");
     if selector.node_selector_terms.is_empty() {
         errors.required(&path, "must have at least one node selector term");
     }
     for (index, term) in selector.node_selector_terms.iter().enumerate() {
         let path = path.index(index);
-        node_selector_term(errors, term, &path);
+        validate_node_selector_term(errors, term, &path);
         // Preferred terms may have any values.
         let path = path.child("matchExpressions");
         for (index, requirement) in list(&term.match_expressions).iter().enumerate() {
-            for (at, value) in list(&requirement.values).iter().enumerate() {
+            for (value_index, value) in list(&requirement.values).iter().enumerate() {
                 errors.format(
-                    &path.index(index).child("values").index(at),
+                    &path.index(index).child("values").index(value_index),
                     value,
                     names::label_value,
                 );
@@ -81,12 +85,26 @@ pub(crate) fn node_selector(errors: &mut Errors, selector: &NodeSelector, path: 
     }
 }
 
-fn node_selector_term(errors: &mut Errors, term: &NodeSelectorTerm, path: &Path<'_>) {
-    each(errors, list(&term.match_expressions), &path.child("matchExpressions"), node_requirement);
-    each(errors, list(&term.match_fields), &path.child("matchFields"), node_field);
+fn validate_node_selector_term(errors: &mut Errors, term: &NodeSelectorTerm, path: &Path<'_>) {
+    validate_each(
+        errors,
+        list(&term.match_expressions),
+        &path.child("matchExpressions"),
+        validate_node_label_requirement,
+    );
+    validate_each(
+        errors,
+        list(&term.match_fields),
+        &path.child("matchFields"),
+        validate_node_field_requirement,
+    );
 }
 
-fn node_requirement(errors: &mut Errors, requirement: &NodeSelectorRequirement, path: &Path<'_>) {
+fn validate_node_label_requirement(
+    errors: &mut Errors,
+    requirement: &NodeSelectorRequirement,
+    path: &Path<'_>,
+) {
     let values = list(&requirement.values);
     match requirement.operator.as_str() {
         "Gt" | "Lt" if values.len() != 1 => {
@@ -94,13 +112,17 @@ fn node_requirement(errors: &mut Errors, requirement: &NodeSelectorRequirement, 
             errors.required(&path.child("values"), detail);
         }
         "Gt" | "Lt" => {}
-        operator => meta::set_operator(errors, operator, values, path),
+        operator => meta::validate_set_based_operator(errors, operator, values, path),
     }
     meta::label_key(errors, &requirement.key, &path.child("key"));
 }
 
 /// Checks a requirement on a node field. Only `metadata.name` is supported.
-fn node_field(errors: &mut Errors, requirement: &NodeSelectorRequirement, path: &Path<'_>) {
+fn validate_node_field_requirement(
+    errors: &mut Errors,
+    requirement: &NodeSelectorRequirement,
+    path: &Path<'_>,
+) {
     let values = list(&requirement.values);
     let values_path = path.child("values");
     match requirement.operator.as_str() {
@@ -125,33 +147,39 @@ fn node_field(errors: &mut Errors, requirement: &NodeSelectorRequirement, path: 
     }
 }
 
-fn pod_affinity(
+fn validate_pod_affinity(
     errors: &mut Errors,
     required: &[PodAffinityTerm],
     preferred: &[WeightedPodAffinityTerm],
     path: &Path<'_>,
 ) {
     let required_path = path.child("requiredDuringSchedulingIgnoredDuringExecution");
-    each(errors, required, &required_path, pod_affinity_term);
+    validate_each(errors, required, &required_path, validate_pod_affinity_term);
     let preferred_path = path.child("preferredDuringSchedulingIgnoredDuringExecution");
     for (index, term) in preferred.iter().enumerate() {
         let path = preferred_path.index(index);
-        weight(errors, term.weight, &path);
-        pod_affinity_term(errors, &term.pod_affinity_term, &path.child("podAffinityTerm"));
+        validate_weight(errors, term.weight, &path);
+        validate_pod_affinity_term(errors, &term.pod_affinity_term, &path.child("podAffinityTerm"));
     }
 }
 
-fn pod_affinity_term(errors: &mut Errors, term: &PodAffinityTerm, path: &Path<'_>) {
+fn validate_pod_affinity_term(errors: &mut Errors, term: &PodAffinityTerm, path: &Path<'_>) {
     meta::label_selector(errors, term.label_selector.as_ref(), &path.child("labelSelector"));
-    let namespaces = path.child("namespaceSelector");
-    meta::label_selector(errors, term.namespace_selector.as_ref(), &namespaces);
+    let namespace_selector_path = path.child("namespaceSelector");
+    meta::label_selector(errors, term.namespace_selector.as_ref(), &namespace_selector_path);
     for name in list(&term.namespaces) {
         errors.format(&path.child("namespace"), name, names::dns1123_label);
     }
-    let equal = list(&term.match_label_keys);
-    let unequal = list(&term.mismatch_label_keys);
+    let match_keys = list(&term.match_label_keys);
+    let mismatch_keys = list(&term.mismatch_label_keys);
     errors.portability(|errors| {
-        label_keys(errors, equal, unequal, term.label_selector.as_ref(), path)
+        validate_match_label_keys(
+            errors,
+            match_keys,
+            mismatch_keys,
+            term.label_selector.as_ref(),
+            path,
+        )
     });
     let path = path.child("topologyKey");
     if term.topology_key.is_empty() {
@@ -160,11 +188,15 @@ fn pod_affinity_term(errors: &mut Errors, term: &PodAffinityTerm, path: &Path<'_
     meta::label_key(errors, &term.topology_key, &path);
 }
 
-pub(crate) fn tolerations(errors: &mut Errors, tolerations: &[Toleration], path: &Path<'_>) {
-    each(errors, tolerations, path, toleration_rules);
+pub(crate) fn validate_tolerations(
+    errors: &mut Errors,
+    tolerations: &[Toleration],
+    path: &Path<'_>,
+) {
+    validate_each(errors, tolerations, path, validate_toleration);
 }
 
-fn toleration_rules(errors: &mut Errors, toleration: &Toleration, path: &Path<'_>) {
+fn validate_toleration(errors: &mut Errors, toleration: &Toleration, path: &Path<'_>) {
     let key = text(&toleration.key);
     let operator = text(&toleration.operator);
     let value = text(&toleration.value);
@@ -191,13 +223,13 @@ fn toleration_rules(errors: &mut Errors, toleration: &Toleration, path: &Path<'_
         other => errors.not_supported(&operator_path, other, &["Equal", "Exists"]),
     }
     if !effect.is_empty() {
-        errors.one_of(&path.child("effect"), Some(effect), &EFFECTS);
+        errors.one_of(&path.child("effect"), Some(effect), &TAINT_EFFECTS);
     }
 }
 
 /// Checks topology spread constraints. Each pair of topology key and action may
 /// occur once.
-pub(super) fn topology_spread(
+pub(super) fn validate_topology_spread(
     errors: &mut Errors,
     constraints: &[TopologySpreadConstraint],
     path: &Path<'_>,
@@ -223,7 +255,7 @@ pub(super) fn topology_spread(
             let pair = format!("{{{}, {}}}", identity.0, identity.1);
             errors.duplicate(&path.child("{topologyKey, whenUnsatisfiable}"), pair);
         }
-        spread_domains(errors, constraint, &path);
+        validate_min_domains(errors, constraint, &path);
         for (field, policy) in [
             ("nodeAffinityPolicy", &constraint.node_affinity_policy),
             ("nodeTaintsPolicy", &constraint.node_taints_policy),
@@ -233,20 +265,20 @@ pub(super) fn topology_spread(
         let selector = constraint.label_selector.as_ref();
         meta::label_selector(errors, selector, &path.child("labelSelector"));
         let keys = list(&constraint.match_label_keys);
-        errors.portability(|errors| label_keys(errors, keys, &[], selector, &path));
+        errors.portability(|errors| validate_match_label_keys(errors, keys, &[], selector, &path));
     }
 }
 
 /// Checks `matchLabelKeys` and `mismatchLabelKeys`. A pod's selector has gained one
 /// expression for each of them, so only a second use of a key is a conflict.
-fn label_keys(
+fn validate_match_label_keys(
     errors: &mut Errors,
-    equal: &[String],
-    unequal: &[String],
+    match_keys: &[String],
+    mismatch_keys: &[String],
     selector: Option<&LabelSelector>,
     path: &Path<'_>,
 ) {
-    for (field, keys) in [("matchLabelKeys", equal), ("mismatchLabelKeys", unequal)] {
+    for (field, keys) in [("matchLabelKeys", match_keys), ("mismatchLabelKeys", mismatch_keys)] {
         let path = path.child(field);
         if selector.is_none() && !keys.is_empty() {
             errors.forbidden(&path, "must not be specified when labelSelector is not set");
@@ -256,25 +288,31 @@ fn label_keys(
         }
     }
     let Some(selector) = selector else { return };
-    let mut uses = HashMap::new();
-    let labels = selector.match_labels.iter().flat_map(|labels| labels.keys());
-    for key in labels.chain(list(&selector.match_expressions).iter().map(|one| &one.key)) {
-        *uses.entry(key).or_insert(0_usize) += 1;
+    let mut use_counts = HashMap::new();
+    let label_keys = selector.match_labels.iter().flat_map(|labels| labels.keys());
+    let expression_keys =
+        list(&selector.match_expressions).iter().map(|expression| &expression.key);
+    for key in label_keys.chain(expression_keys) {
+        *use_counts.entry(key).or_insert(0_usize) += 1;
     }
-    let unequal: HashSet<_> = unequal.iter().collect();
-    for (index, key) in equal.iter().enumerate() {
-        if uses.get(key).is_some_and(|uses| *uses > 1) {
+    let mismatch_keys: HashSet<_> = mismatch_keys.iter().collect();
+    for (index, key) in match_keys.iter().enumerate() {
+        if use_counts.get(key).is_some_and(|count| *count > 1) {
             let detail = "exists in both matchLabelKeys and labelSelector";
             errors.invalid(&path.index(index), key.as_str(), detail);
         }
-        if unequal.contains(key) {
+        if mismatch_keys.contains(key) {
             let detail = "exists in both matchLabelKeys and mismatchLabelKeys";
             errors.invalid(&path.child("matchLabelKeys").index(index), key.as_str(), detail);
         }
     }
 }
 
-fn spread_domains(errors: &mut Errors, constraint: &TopologySpreadConstraint, path: &Path<'_>) {
+fn validate_min_domains(
+    errors: &mut Errors,
+    constraint: &TopologySpreadConstraint,
+    path: &Path<'_>,
+) {
     let Some(domains) = constraint.min_domains else { return };
     let path = path.child("minDomains");
     if domains <= 0 {

@@ -6,23 +6,23 @@ use k8s_openapi::api::core::v1::{
     AppArmorProfile, PodSecurityContext, PodSpec, SeccompProfile, SecurityContext, Sysctl,
 };
 
-use super::each_container;
+use super::for_each_container;
 use crate::field::{Errors, Path, json, list, text};
 use crate::validation::names;
 
 /// Checks the security context of a pod.
-pub(super) fn pod_context(errors: &mut Errors, spec: &PodSpec, path: &Path<'_>) {
+pub(super) fn validate_pod_security_context(errors: &mut Errors, spec: &PodSpec, path: &Path<'_>) {
     if spec.share_process_namespace == Some(true) && spec.host_pid == Some(true) {
         let detail = "ShareProcessNamespace and HostPID cannot both be enabled";
         errors.invalid(&path.child("shareProcessNamespace"), true, detail);
     }
     if spec.host_users == Some(false) {
-        for (field, set) in [
+        for (field, enabled) in [
             ("hostNetwork", spec.host_network),
             ("hostPID", spec.host_pid),
             ("hostIPC", spec.host_ipc),
         ] {
-            if set == Some(true) {
+            if enabled == Some(true) {
                 let detail = "when `hostUsers` is false";
                 errors.forbidden(&path.child(field), detail);
             }
@@ -30,7 +30,7 @@ pub(super) fn pod_context(errors: &mut Errors, spec: &PodSpec, path: &Path<'_>) 
     }
     let Some(context) = &spec.security_context else { return };
     let path = path.child("securityContext");
-    pod_ids(errors, context, &path);
+    validate_pod_user_and_group_ids(errors, context, &path);
     errors.one_of(
         &path.child("fsGroupChangePolicy"),
         context.fs_group_change_policy.as_deref(),
@@ -45,28 +45,41 @@ pub(super) fn pod_context(errors: &mut Errors, spec: &PodSpec, path: &Path<'_>) 
     errors.portability(|errors| {
         errors.one_of(&path.child("seLinuxChangePolicy"), policy, &["Recursive"])
     });
-    seccomp(errors, context.seccomp_profile.as_ref(), &path.child("seccompProfile"));
-    app_armor(errors, context.app_armor_profile.as_ref(), &path.child("appArmorProfile"));
-    sysctls(errors, spec, list(&context.sysctls), &path.child("sysctls"));
+    validate_seccomp_profile(
+        errors,
+        context.seccomp_profile.as_ref(),
+        &path.child("seccompProfile"),
+    );
+    validate_app_armor_profile(
+        errors,
+        context.app_armor_profile.as_ref(),
+        &path.child("appArmorProfile"),
+    );
+    validate_sysctls(errors, spec, list(&context.sysctls), &path.child("sysctls"));
 }
 
 /// Checks the fields of containers that need a user namespace, or cannot have one.
-pub(super) fn user_namespace(errors: &mut Errors, spec: &PodSpec, path: &Path<'_>) {
-    let has_own = spec.host_users == Some(false);
-    each_container(spec, path, |container, path| {
-        let mount = container.security_context.as_ref().and_then(|own| own.proc_mount.as_deref());
-        if !has_own && mount == Some("Unmasked") {
+pub(super) fn validate_user_namespace(errors: &mut Errors, spec: &PodSpec, path: &Path<'_>) {
+    let has_user_namespace = spec.host_users == Some(false);
+    for_each_container(spec, path, |container, path| {
+        let proc_mount =
+            container.security_context.as_ref().and_then(|context| context.proc_mount.as_deref());
+        if !has_user_namespace && proc_mount == Some("Unmasked") {
             let detail = "`hostUsers` must be false to use `Unmasked`";
-            errors.invalid(&path.child("securityContext.procMount"), mount, detail);
+            errors.invalid(&path.child("securityContext.procMount"), proc_mount, detail);
         }
-        if has_own && !list(&container.volume_devices).is_empty() {
+        if has_user_namespace && !list(&container.volume_devices).is_empty() {
             errors.forbidden(&path.child("volumeDevices"), "when `hostUsers` is false");
         }
     });
 }
 
-fn pod_ids(errors: &mut Errors, context: &PodSecurityContext, path: &Path<'_>) {
-    ids(
+fn validate_pod_user_and_group_ids(
+    errors: &mut Errors,
+    context: &PodSecurityContext,
+    path: &Path<'_>,
+) {
+    validate_user_and_group_ids(
         errors,
         &[
             ("runAsUser", context.run_as_user),
@@ -75,15 +88,19 @@ fn pod_ids(errors: &mut Errors, context: &PodSecurityContext, path: &Path<'_>) {
         ],
         path,
     );
-    let groups = path.child("supplementalGroups");
+    let groups_path = path.child("supplementalGroups");
     for (index, group) in list(&context.supplemental_groups).iter().enumerate() {
         for message in names::id(*group) {
-            errors.invalid(&groups.index(index), *group, message);
+            errors.invalid(&groups_path.index(index), *group, message);
         }
     }
 }
 
-fn ids(errors: &mut Errors, fields: &[(&str, Option<i64>)], path: &Path<'_>) {
+fn validate_user_and_group_ids(
+    errors: &mut Errors,
+    fields: &[(&str, Option<i64>)],
+    path: &Path<'_>,
+) {
     for (field, id) in fields {
         let Some(id) = *id else { continue };
         for message in names::id(id) {
@@ -92,8 +109,8 @@ fn ids(errors: &mut Errors, fields: &[(&str, Option<i64>)], path: &Path<'_>) {
     }
 }
 
-fn sysctls(errors: &mut Errors, spec: &PodSpec, sysctls: &[Sysctl], path: &Path<'_>) {
-    const MAX: usize = 253;
+fn validate_sysctls(errors: &mut Errors, spec: &PodSpec, sysctls: &[Sysctl], path: &Path<'_>) {
+    const MAX_LENGTH: usize = 253;
     const REGEX: &str = r"([a-z0-9]([-_a-z0-9]*[a-z0-9])?[\./])*[a-z0-9]([-_a-z0-9]*[a-z0-9])?";
     let mut seen = HashSet::new();
     for (index, sysctl) in sysctls.iter().enumerate() {
@@ -102,8 +119,9 @@ fn sysctls(errors: &mut Errors, spec: &PodSpec, sysctls: &[Sysctl], path: &Path<
         let name = sysctl.name.as_str();
         if name.is_empty() {
             errors.required(&path, "");
-        } else if name.len() > MAX || !name.split(['.', '/']).all(is_sysctl_segment) {
-            let detail = format!("must have at most {MAX} characters and match regex ^({REGEX})$");
+        } else if name.len() > MAX_LENGTH || !name.split(['.', '/']).all(is_sysctl_segment) {
+            let detail =
+                format!("must have at most {MAX_LENGTH} characters and match regex ^({REGEX})$");
             errors.invalid(&path, name, detail);
         } else if !seen.insert(name) {
             errors.duplicate(&path, name);
@@ -112,10 +130,9 @@ fn sysctls(errors: &mut Errors, spec: &PodSpec, sysctls: &[Sysctl], path: &Path<
         if spec.host_network == Some(true) && name_dotted.starts_with("net.") {
             errors.invalid(&path, name, "may not be specified when 'hostNetwork' is true");
         }
+        let ipc_prefixes = ["kernel.shm", "kernel.msg", "kernel.sem", "fs.mqueue."];
         if spec.host_ipc == Some(true)
-            && ["kernel.shm", "kernel.msg", "kernel.sem", "fs.mqueue."]
-                .iter()
-                .any(|prefix| name_dotted.starts_with(prefix))
+            && ipc_prefixes.iter().any(|prefix| name_dotted.starts_with(prefix))
         {
             errors.invalid(&path, name, "may not be specified when 'hostIPC' is true");
         }
@@ -123,18 +140,34 @@ fn sysctls(errors: &mut Errors, spec: &PodSpec, sysctls: &[Sysctl], path: &Path<
 }
 
 fn is_sysctl_segment(segment: &str) -> bool {
-    names::matches_word(segment, names::is_lower_alnum, b"-_")
+    names::has_only_allowed_bytes(segment, names::is_lowercase_or_digit, b"-_")
 }
 
-pub(super) fn container_context(errors: &mut Errors, context: &SecurityContext, path: &Path<'_>) {
-    ids(errors, &[("runAsUser", context.run_as_user), ("runAsGroup", context.run_as_group)], path);
+pub(super) fn validate_container_security_context(
+    errors: &mut Errors,
+    context: &SecurityContext,
+    path: &Path<'_>,
+) {
+    validate_user_and_group_ids(
+        errors,
+        &[("runAsUser", context.run_as_user), ("runAsGroup", context.run_as_group)],
+        path,
+    );
     errors.one_of(
         &path.child("procMount"),
         context.proc_mount.as_deref(),
         &["Default", "Unmasked"],
     );
-    seccomp(errors, context.seccomp_profile.as_ref(), &path.child("seccompProfile"));
-    app_armor(errors, context.app_armor_profile.as_ref(), &path.child("appArmorProfile"));
+    validate_seccomp_profile(
+        errors,
+        context.seccomp_profile.as_ref(),
+        &path.child("seccompProfile"),
+    );
+    validate_app_armor_profile(
+        errors,
+        context.app_armor_profile.as_ref(),
+        &path.child("appArmorProfile"),
+    );
     if context.allow_privilege_escalation != Some(false) {
         return;
     }
@@ -153,7 +186,11 @@ pub(super) fn container_context(errors: &mut Errors, context: &SecurityContext, 
     }
 }
 
-fn seccomp(errors: &mut Errors, profile: Option<&SeccompProfile>, path: &Path<'_>) {
+fn validate_seccomp_profile(
+    errors: &mut Errors,
+    profile: Option<&SeccompProfile>,
+    path: &Path<'_>,
+) {
     let Some(profile) = profile else { return };
     let kinds = ["Localhost", "RuntimeDefault", "Unconfined"];
     errors.required_one_of(&path.child("type"), Some(&profile.type_), &kinds);
@@ -163,7 +200,7 @@ fn seccomp(errors: &mut Errors, profile: Option<&SeccompProfile>, path: &Path<'_
         ("Localhost", None) => {
             errors.required(&path, "must be set when seccomp type is Localhost");
         }
-        ("Localhost", Some(file)) => descending_path(errors, file, &path),
+        ("Localhost", Some(file)) => validate_relative_path(errors, file, &path),
         (_, Some(file)) => {
             let detail = "can only be set when seccomp type is Localhost";
             errors.invalid(&path, file.as_str(), detail);
@@ -172,7 +209,11 @@ fn seccomp(errors: &mut Errors, profile: Option<&SeccompProfile>, path: &Path<'_
     }
 }
 
-fn app_armor(errors: &mut Errors, profile: Option<&AppArmorProfile>, path: &Path<'_>) {
+fn validate_app_armor_profile(
+    errors: &mut Errors,
+    profile: Option<&AppArmorProfile>,
+    path: &Path<'_>,
+) {
     let Some(profile) = profile else { return };
     let kinds = ["Localhost", "RuntimeDefault", "Unconfined"];
     errors.required_one_of(&path.child("type"), Some(&profile.type_), &kinds);
@@ -197,15 +238,15 @@ fn app_armor(errors: &mut Errors, profile: Option<&AppArmorProfile>, path: &Path
 }
 
 /// Refuses a path that could leave the directory it is joined to.
-pub(crate) fn descending_path(errors: &mut Errors, value: &str, path: &Path<'_>) {
+pub(crate) fn validate_relative_path(errors: &mut Errors, value: &str, path: &Path<'_>) {
     if value.starts_with('/') {
         errors.invalid(path, value, "must be a relative path");
     }
-    no_backsteps(errors, value, path);
+    reject_parent_dir_components(errors, value, path);
 }
 
 /// Refuses `..` as an element of a path.
-pub(crate) fn no_backsteps(errors: &mut Errors, value: &str, path: &Path<'_>) {
+pub(crate) fn reject_parent_dir_components(errors: &mut Errors, value: &str, path: &Path<'_>) {
     if value.split('/').any(|element| element == "..") {
         errors.invalid(path, value, "must not contain '..'");
     }

@@ -17,14 +17,14 @@ const INT32_MAX: i64 = i32::MAX as i64;
 pub(crate) fn validate_template(errors: &mut Errors, template: &PodTemplateSpec, path: &Path<'_>) {
     // Upstream leaves `metadata` out of these paths.
     meta::template_meta(errors, template.metadata.as_ref(), path);
-    let annotations = path.child("annotations");
+    let annotations_path = path.child("annotations");
     let path = path.child("spec");
     let spec = &*or_default(&template.spec);
     validate(errors, spec, &path);
     errors.portability(|errors| {
         let meta = or_default(&template.metadata);
-        annotations::validate(errors, &meta, spec, &annotations);
-        annotations::match_fields(errors, &meta, spec, &path);
+        annotations::validate(errors, &meta, spec, &annotations_path);
+        annotations::validate_profiles_match_fields(errors, &meta, spec, &path);
     });
     if !list(&spec.ephemeral_containers).is_empty() {
         let detail = "ephemeral containers not allowed in pod template";
@@ -34,10 +34,10 @@ pub(crate) fn validate_template(errors: &mut Errors, template: &PodTemplateSpec,
 
 /// Checks a pod specification.
 pub(super) fn validate(errors: &mut Errors, spec: &PodSpec, path: &Path<'_>) {
-    volume::volumes(errors, list(&spec.volumes), &path.child("volumes"));
-    container::containers(errors, spec, &path.child("containers"));
-    container::init_containers(errors, spec, &path.child("initContainers"));
-    container::ephemeral_containers(errors, spec, &path.child("ephemeralContainers"));
+    volume::validate_volumes(errors, list(&spec.volumes), &path.child("volumes"));
+    container::validate_containers(errors, spec, &path.child("containers"));
+    container::validate_init_containers(errors, spec, &path.child("initContainers"));
+    container::validate_ephemeral_containers(errors, spec, &path.child("ephemeralContainers"));
     errors.required_one_of(
         &path.child("restartPolicy"),
         spec.restart_policy.as_deref(),
@@ -48,26 +48,26 @@ pub(super) fn validate(errors: &mut Errors, spec: &PodSpec, path: &Path<'_>) {
         spec.dns_policy.as_deref(),
         &["ClusterFirst", "ClusterFirstWithHostNet", "Default", "None"],
     );
-    dns_config(errors, spec, &path.child("dnsConfig"));
-    security::pod_context(errors, spec, path);
-    placement(errors, spec, path);
-    identity(errors, spec, path);
+    validate_dns_config(errors, spec, &path.child("dnsConfig"));
+    security::validate_pod_security_context(errors, spec, path);
+    validate_scheduling_fields(errors, spec, path);
+    validate_names_and_hostname(errors, spec, path);
     if let Some(seconds) = spec.active_deadline_seconds {
         errors.in_range(&path.child("activeDeadlineSeconds"), seconds, 1, INT32_MAX);
     }
-    host_aliases(errors, list(&spec.host_aliases), &path.child("hostAliases"));
-    readiness_gates(errors, list(&spec.readiness_gates), &path.child("readinessGates"));
-    scheduling_gates(errors, list(&spec.scheduling_gates), &path.child("schedulingGates"));
-    resource_claims(errors, list(&spec.resource_claims), &path.child("resourceClaims"));
+    validate_host_aliases(errors, list(&spec.host_aliases), &path.child("hostAliases"));
+    validate_readiness_gates(errors, list(&spec.readiness_gates), &path.child("readinessGates"));
+    validate_scheduling_gates(errors, list(&spec.scheduling_gates), &path.child("schedulingGates"));
+    validate_resource_claims(errors, list(&spec.resource_claims), &path.child("resourceClaims"));
     if let Some(requirements) = &spec.resources {
-        resources::pod_requirements(errors, requirements, &path.child("resources"));
+        resources::validate_pod_level_resources(errors, requirements, &path.child("resources"));
     }
     if let Some(overhead) = &spec.overhead {
-        resources::overhead(errors, overhead, &path.child("overhead"));
+        resources::validate_pod_overhead(errors, overhead, &path.child("overhead"));
     }
     errors.portability(|errors| {
         os::validate(errors, spec, path);
-        security::user_namespace(errors, spec, path);
+        security::validate_user_namespace(errors, spec, path);
         pod_level::validate(errors, spec, &path.child("resources"));
         if spec.runtime_class_name.as_deref() == Some("") {
             errors.format(&path.child("runtimeClassName"), "", names::dns1123_subdomain);
@@ -75,11 +75,11 @@ pub(super) fn validate(errors: &mut Errors, spec: &PodSpec, path: &Path<'_>) {
     });
 }
 
-fn placement(errors: &mut Errors, spec: &PodSpec, path: &Path<'_>) {
+fn validate_scheduling_fields(errors: &mut Errors, spec: &PodSpec, path: &Path<'_>) {
     meta::labels(errors, spec.node_selector.as_ref(), &path.child("nodeSelector"));
-    scheduling::affinity(errors, spec.affinity.as_ref(), &path.child("affinity"));
-    scheduling::tolerations(errors, list(&spec.tolerations), &path.child("tolerations"));
-    scheduling::topology_spread(
+    scheduling::validate_affinity(errors, spec.affinity.as_ref(), &path.child("affinity"));
+    scheduling::validate_tolerations(errors, list(&spec.tolerations), &path.child("tolerations"));
+    scheduling::validate_topology_spread(
         errors,
         list(&spec.topology_spread_constraints),
         &path.child("topologySpreadConstraints"),
@@ -96,7 +96,7 @@ fn placement(errors: &mut Errors, spec: &PodSpec, path: &Path<'_>) {
 }
 
 /// Checks the names of other objects, and the host name and subdomain.
-fn identity(errors: &mut Errors, spec: &PodSpec, path: &Path<'_>) {
+fn validate_names_and_hostname(errors: &mut Errors, spec: &PodSpec, path: &Path<'_>) {
     for (field, name) in [
         ("serviceAccountName", &spec.service_account_name),
         ("nodeName", &spec.node_name),
@@ -113,11 +113,11 @@ fn identity(errors: &mut Errors, spec: &PodSpec, path: &Path<'_>) {
         errors.max_bytes(&path, name.len(), 64);
         errors.format(&path, name, names::dns1123_subdomain);
         // The machine's own name, or a longer one of the pod's: there can be only one.
-        for (field, set) in [
+        for (field, is_set) in [
             ("setHostnameAsFQDN", spec.set_hostname_as_fqdn == Some(true)),
             ("hostNetwork", spec.host_network == Some(true)),
         ] {
-            if set {
+            if is_set {
                 errors.forbidden(&path, format!("may not be set when `{field}` is true"));
             }
         }
@@ -125,30 +125,30 @@ fn identity(errors: &mut Errors, spec: &PodSpec, path: &Path<'_>) {
 }
 
 /// Checks the DNS configuration against the limits of resolvers.
-fn dns_config(errors: &mut Errors, spec: &PodSpec, path: &Path<'_>) {
-    let alone = spec.dns_policy.as_deref() == Some("None");
+fn validate_dns_config(errors: &mut Errors, spec: &PodSpec, path: &Path<'_>) {
+    let is_policy_none = spec.dns_policy.as_deref() == Some("None");
     let Some(config) = &spec.dns_config else {
-        if alone {
+        if is_policy_none {
             errors.required(path, "must provide `dnsConfig` when `dnsPolicy` is None");
         }
         return;
     };
-    let servers = path.child("nameservers");
-    if alone && list(&config.nameservers).is_empty() {
+    let servers_path = path.child("nameservers");
+    if is_policy_none && list(&config.nameservers).is_empty() {
         let detail = "must provide at least one DNS nameserver when `dnsPolicy` is None";
-        errors.required(&servers, detail);
+        errors.required(&servers_path, detail);
     }
-    dns_servers(errors, config, &servers);
-    dns_searches(errors, config, &path.child("searches"));
-    let options = path.child("options");
+    validate_nameservers(errors, config, &servers_path);
+    validate_search_domains(errors, config, &path.child("searches"));
+    let options_path = path.child("options");
     for (index, option) in list(&config.options).iter().enumerate() {
         if text(&option.name).is_empty() {
-            errors.required(&options.index(index), "must not be empty");
+            errors.required(&options_path.index(index), "must not be empty");
         }
     }
 }
 
-fn dns_servers(errors: &mut Errors, config: &PodDNSConfig, path: &Path<'_>) {
+fn validate_nameservers(errors: &mut Errors, config: &PodDNSConfig, path: &Path<'_>) {
     let servers = list(&config.nameservers);
     if servers.len() > 3 {
         errors.invalid(path, json(servers), "must not have more than 3 nameservers");
@@ -158,17 +158,17 @@ fn dns_servers(errors: &mut Errors, config: &PodDNSConfig, path: &Path<'_>) {
     }
 }
 
-fn dns_searches(errors: &mut Errors, config: &PodDNSConfig, path: &Path<'_>) {
-    const DOMAINS: usize = 32;
-    const CHARACTERS: usize = 2048;
+fn validate_search_domains(errors: &mut Errors, config: &PodDNSConfig, path: &Path<'_>) {
+    const MAX_DOMAINS: usize = 32;
+    const MAX_CHARACTERS: usize = 2048;
     let searches = list(&config.searches);
-    if searches.len() > DOMAINS {
-        let detail = format!("must not have more than {DOMAINS} search paths");
+    if searches.len() > MAX_DOMAINS {
+        let detail = format!("must not have more than {MAX_DOMAINS} search paths");
         errors.invalid(path, json(searches), detail);
     }
-    if searches.join(" ").len() > CHARACTERS {
+    if searches.join(" ").len() > MAX_CHARACTERS {
         let detail = format!(
-            "must not have more than {CHARACTERS} characters (including spaces) in the search list"
+            "must not have more than {MAX_CHARACTERS} characters (including spaces) in the search list"
         );
         errors.invalid(path, json(searches), detail);
     }
@@ -178,10 +178,10 @@ fn dns_searches(errors: &mut Errors, config: &PodDNSConfig, path: &Path<'_>) {
         if search != "." {
             errors.invalid_each(&path.index(index), search, names::dns1123_subdomain(&name));
         }
-        if search
-            .split('.')
-            .any(|label| label.ends_with('_') || label.starts_with("__") || label.starts_with("_-"))
-        {
+        let has_misplaced_underscore = |label: &str| {
+            label.ends_with('_') || label.starts_with("__") || label.starts_with("_-")
+        };
+        if search.split('.').any(has_misplaced_underscore) {
             let detail =
                 "each label must start and end with a letter or digit, after an optional '_'";
             errors
@@ -190,18 +190,18 @@ fn dns_searches(errors: &mut Errors, config: &PodDNSConfig, path: &Path<'_>) {
     }
 }
 
-fn host_aliases(errors: &mut Errors, aliases: &[HostAlias], path: &Path<'_>) {
+fn validate_host_aliases(errors: &mut Errors, aliases: &[HostAlias], path: &Path<'_>) {
     for (index, alias) in aliases.iter().enumerate() {
         let path = path.index(index);
         errors.format(&path.child("ip"), &alias.ip, names::ip);
-        let hostnames = path.child("hostnames");
+        let hostnames_path = path.child("hostnames");
         for (index, name) in list(&alias.hostnames).iter().enumerate() {
-            errors.format(&hostnames.index(index), name, names::dns1123_subdomain);
+            errors.format(&hostnames_path.index(index), name, names::dns1123_subdomain);
         }
     }
 }
 
-fn readiness_gates(errors: &mut Errors, gates: &[PodReadinessGate], path: &Path<'_>) {
+fn validate_readiness_gates(errors: &mut Errors, gates: &[PodReadinessGate], path: &Path<'_>) {
     for (index, gate) in gates.iter().enumerate() {
         let path = path.index(index);
         let kind = gate.condition_type.as_str();
@@ -209,7 +209,7 @@ fn readiness_gates(errors: &mut Errors, gates: &[PodReadinessGate], path: &Path<
     }
 }
 
-fn scheduling_gates(errors: &mut Errors, gates: &[PodSchedulingGate], path: &Path<'_>) {
+fn validate_scheduling_gates(errors: &mut Errors, gates: &[PodSchedulingGate], path: &Path<'_>) {
     let mut seen = HashSet::new();
     for (index, gate) in gates.iter().enumerate() {
         let path = path.index(index);
@@ -220,7 +220,7 @@ fn scheduling_gates(errors: &mut Errors, gates: &[PodSchedulingGate], path: &Pat
     }
 }
 
-fn resource_claims(errors: &mut Errors, claims: &[PodResourceClaim], path: &Path<'_>) {
+fn validate_resource_claims(errors: &mut Errors, claims: &[PodResourceClaim], path: &Path<'_>) {
     let mut seen = HashSet::new();
     for (index, claim) in claims.iter().enumerate() {
         let path = path.index(index);

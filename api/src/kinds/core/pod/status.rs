@@ -21,21 +21,21 @@ pub(super) fn default(status: &mut PodStatus) {
 }
 
 /// Keeps the QoS class and observed generations if an update leaves them out.
-pub(crate) fn prepare(new: &mut Value, old: &Value) {
-    let keep = |new: &mut Value, old: &Value, field: &str| {
+pub(crate) fn prepare_status_update(new: &mut Value, old: &Value) {
+    let keep_if_missing = |new: &mut Value, old: &Value, field: &str| {
         if let (None, Some(value)) = (new.get(field), old.get(field)) {
             new.put(&[field], value.clone());
         }
     };
     let new = new.place(&["status"]);
     let old = &old["status"];
-    keep(new, old, "qosClass");
-    keep(new, old, "observedGeneration");
-    let known: HashMap<_, _> =
-        items(&old["conditions"]).iter().map(|one| (&one["type"], one)).collect();
+    keep_if_missing(new, old, "qosClass");
+    keep_if_missing(new, old, "observedGeneration");
+    let old_conditions: HashMap<_, _> =
+        items(&old["conditions"]).iter().map(|condition| (&condition["type"], condition)).collect();
     for condition in new.get_mut("conditions").and_then(Value::as_array_mut).into_iter().flatten() {
-        if let Some(old) = known.get(&condition["type"]).copied() {
-            keep(condition, old, "observedGeneration");
+        if let Some(old) = old_conditions.get(&condition["type"]).copied() {
+            keep_if_missing(condition, old, "observedGeneration");
         }
     }
     // These belong to features that are off upstream, and no component reads them.
@@ -54,9 +54,9 @@ pub(crate) fn prepare(new: &mut Value, old: &Value) {
 
 pub(super) fn validate(errors: &mut Errors, new: &PodStatus, old: &PodStatus, spec: &PodSpec) {
     errors.non_negative(&STATUS.child("observedGeneration"), new.observed_generation.unwrap_or(0));
-    let conditions = STATUS.child("conditions");
+    let conditions_path = STATUS.child("conditions");
     for (index, condition) in list(&new.conditions).iter().enumerate() {
-        let path = conditions.index(index);
+        let path = conditions_path.index(index);
         errors.format(&path.child("Type"), &condition.type_, names::qualified_name);
         errors.non_negative(
             &path.child("observedGeneration"),
@@ -74,8 +74,8 @@ pub(super) fn validate(errors: &mut Errors, new: &PodStatus, old: &PodStatus, sp
     if old.qos_class.is_some() {
         errors.immutable(&STATUS.child("qosClass"), &new.qos_class, &old.qos_class);
     }
-    addresses(errors, new);
-    claims(errors, new, spec);
+    validate_ip_addresses(errors, new);
+    validate_resource_claim_statuses(errors, new, spec);
     let policy = text(&spec.restart_policy);
     for (field, new, old, containers, policy) in [
         (
@@ -100,36 +100,45 @@ pub(super) fn validate(errors: &mut Errors, new: &PodStatus, old: &PodStatus, sp
             "Never",
         ),
     ] {
-        stays_terminated(errors, list(new), list(old), containers, policy, &STATUS.child(field));
-        users(errors, list(new), spec, &STATUS.child(field));
+        reject_forbidden_restarts(
+            errors,
+            list(new),
+            list(old),
+            containers,
+            policy,
+            &STATUS.child(field),
+        );
+        validate_container_users(errors, list(new), spec, &STATUS.child(field));
     }
 }
 
-fn addresses(errors: &mut Errors, status: &PodStatus) {
-    let of_pod: Vec<&str> = list(&status.pod_ips).iter().map(|one| one.ip.as_str()).collect();
-    let of_host: Vec<&str> = list(&status.host_ips).iter().map(|one| one.ip.as_str()).collect();
-    if let Some(first) = of_host.first().filter(|first| **first != text(&status.host_ip)) {
+fn validate_ip_addresses(errors: &mut Errors, status: &PodStatus) {
+    let pod_ips: Vec<&str> = list(&status.pod_ips).iter().map(|entry| entry.ip.as_str()).collect();
+    let host_ips: Vec<&str> =
+        list(&status.host_ips).iter().map(|entry| entry.ip.as_str()).collect();
+    if let Some(first) = host_ips.first().filter(|first| **first != text(&status.host_ip)) {
         errors.invalid(&STATUS.child("hostIPs[0].ip"), *first, "must be equal to `hostIP`");
     }
-    for (field, ips) in [("podIPs", of_pod), ("hostIPs", of_host)] {
+    for (field, ips) in [("podIPs", pod_ips), ("hostIPs", host_ips)] {
         let path = STATUS.child(field);
         for (index, ip) in ips.iter().enumerate() {
             errors.format(&path.index(index), ip, names::ip);
         }
-        if !names::one_per_family(&ips) {
+        if !names::has_at_most_one_per_ip_family(&ips) {
             errors.invalid(&path, json(&ips), "may specify no more than one IP for each IP family");
         }
     }
 }
 
-fn claims(errors: &mut Errors, status: &PodStatus, spec: &PodSpec) {
-    let known: HashSet<_> = list(&spec.resource_claims).iter().map(|claim| &claim.name).collect();
+fn validate_resource_claim_statuses(errors: &mut Errors, status: &PodStatus, spec: &PodSpec) {
+    let claims_in_spec: HashSet<_> =
+        list(&spec.resource_claims).iter().map(|claim| &claim.name).collect();
     let path = STATUS.child("resourceClaimStatuses");
     let mut seen = HashSet::new();
     for (index, claim) in list(&status.resource_claim_statuses).iter().enumerate() {
         let path = path.index(index);
         let path = path.child("name");
-        if !known.contains(&claim.name) {
+        if !claims_in_spec.contains(&claim.name) {
             let detail = "must match the name of an entry in `spec.resourceClaims`";
             errors.invalid(&path, claim.name.as_str(), detail);
         }
@@ -144,7 +153,12 @@ fn claims(errors: &mut Errors, status: &PodStatus, spec: &PodSpec) {
 
 /// Checks the users of containers. Upstream ends the range at 2^31, but an image may name
 /// any id of Linux, and its pod still needs a status.
-fn users(errors: &mut Errors, statuses: &[ContainerStatus], spec: &PodSpec, path: &Path<'_>) {
+fn validate_container_users(
+    errors: &mut Errors,
+    statuses: &[ContainerStatus],
+    spec: &PodSpec,
+    path: &Path<'_>,
+) {
     for (index, status) in statuses.iter().enumerate() {
         let Some(user) = status.user.as_ref().and_then(|user| user.linux.as_ref()) else {
             continue;
@@ -162,7 +176,7 @@ fn users(errors: &mut Errors, statuses: &[ContainerStatus], spec: &PodSpec, path
 }
 
 /// Refuses to restart containers that have terminated for good.
-fn stays_terminated(
+fn reject_forbidden_restarts(
     errors: &mut Errors,
     new: &[ContainerStatus],
     old: &[ContainerStatus],
@@ -172,19 +186,26 @@ fn stays_terminated(
 ) {
     let containers: HashMap<&str, &Container> =
         containers.iter().map(|container| (container.name.as_str(), container)).collect();
-    let living =
-        new.iter().filter(|new| new.state.as_ref().is_none_or(|state| state.terminated.is_none()));
-    let living: HashSet<&str> = living.map(|new| new.name.as_str()).collect();
-    for (index, old) in old.iter().enumerate() {
-        let ended = old.state.as_ref().and_then(|state| state.terminated.as_ref());
-        let Some(ended) = ended else { continue };
-        let own = containers.get(old.name.as_str());
-        let has_rules = own.is_some_and(|own| !list(&own.restart_policy_rules).is_empty());
-        let policy = own.and_then(|own| own.restart_policy.as_deref()).unwrap_or(pod_policy);
-        if has_rules || policy == "Always" || (policy == "OnFailure" && ended.exit_code != 0) {
+    let not_terminated: HashSet<&str> = new
+        .iter()
+        .filter(|status| status.state.as_ref().is_none_or(|state| state.terminated.is_none()))
+        .map(|status| status.name.as_str())
+        .collect();
+    for (index, old_status) in old.iter().enumerate() {
+        let terminated = old_status.state.as_ref().and_then(|state| state.terminated.as_ref());
+        let Some(terminated) = terminated else { continue };
+        let container = containers.get(old_status.name.as_str());
+        let has_restart_rules =
+            container.is_some_and(|container| !list(&container.restart_policy_rules).is_empty());
+        let container_policy = container.and_then(|container| container.restart_policy.as_deref());
+        let policy = container_policy.unwrap_or(pod_policy);
+        let may_restart = has_restart_rules
+            || policy == "Always"
+            || (policy == "OnFailure" && terminated.exit_code != 0);
+        if may_restart {
             continue;
         }
-        if living.contains(old.name.as_str()) {
+        if not_terminated.contains(old_status.name.as_str()) {
             let detail = "may not be transitioned to non-terminated state";
             errors.forbidden(&path.index(index).child("state"), detail);
         }

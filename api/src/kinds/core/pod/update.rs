@@ -11,14 +11,14 @@ use crate::field::{Errors, Path, json, list};
 use crate::untyped::{Place as _, items};
 
 /// Error message for changes of immutable fields.
-const UPDATABLE: &str = "pod updates may not change fields other than \
+const IMMUTABLE_FIELDS_MESSAGE: &str = "pod updates may not change fields other than \
     `spec.containers[*].image`,`spec.initContainers[*].image`,`spec.activeDeadlineSeconds`,\
     `spec.tolerations` (only additions to existing tolerations),\
     `spec.terminationGracePeriodSeconds` (allow it to be set to 1 if it was previously negative)";
 
 pub(super) fn main(errors: &mut Errors, new_spec: &PodSpec, old_spec: &PodSpec) {
     let path = Path::root("spec");
-    let before = errors.len();
+    let errors_before = errors.len();
     for (field, new, old) in [
         ("containers", &new_spec.containers[..], &old_spec.containers[..]),
         ("initContainers", list(&new_spec.init_containers), list(&old_spec.init_containers)),
@@ -28,46 +28,54 @@ pub(super) fn main(errors: &mut Errors, new_spec: &PodSpec, old_spec: &PodSpec) 
                 .forbidden(&path.child(field), "pod updates may not add or remove containers");
         }
     }
-    deadline(errors, new_spec, old_spec, &path.child("activeDeadlineSeconds"));
-    if errors.len() > before {
+    validate_deadline_update(errors, new_spec, old_spec, &path.child("activeDeadlineSeconds"));
+    if errors.len() > errors_before {
         return;
     }
     let new_tolerations = list(&new_spec.tolerations);
     let old_tolerations = list(&old_spec.tolerations);
-    added_tolerations(errors, new_tolerations, old_tolerations, &path.child("tolerations"));
-    gated::gates(errors, new_spec, old_spec, &path);
+    validate_tolerations_only_added(
+        errors,
+        new_tolerations,
+        old_tolerations,
+        &path.child("tolerations"),
+    );
+    gated::reject_added_gates(errors, new_spec, old_spec, &path);
 
     // What may change is set back; then nothing must differ.
-    let mut rest = new_spec.clone();
-    restore_images(&mut rest.containers, &old_spec.containers);
-    restore_images(
-        rest.init_containers.as_deref_mut().unwrap_or_default(),
+    let mut reverted = new_spec.clone();
+    revert_images(&mut reverted.containers, &old_spec.containers);
+    revert_images(
+        reverted.init_containers.as_deref_mut().unwrap_or_default(),
         list(&old_spec.init_containers),
     );
-    rest.active_deadline_seconds = old_spec.active_deadline_seconds;
-    rest.tolerations.clone_from(&old_spec.tolerations);
-    rest.scheduling_gates.clone_from(&old_spec.scheduling_gates);
+    reverted.active_deadline_seconds = old_spec.active_deadline_seconds;
+    reverted.tolerations.clone_from(&old_spec.tolerations);
+    reverted.scheduling_gates.clone_from(&old_spec.scheduling_gates);
     if !list(&old_spec.scheduling_gates).is_empty() {
-        gated::narrower(errors, &mut rest, old_spec, &path);
+        gated::validate_and_revert_node_selection(errors, &mut reverted, old_spec, &path);
     }
     if old_spec.termination_grace_period_seconds.is_some_and(|seconds| seconds < 0)
         && new_spec.termination_grace_period_seconds == Some(1)
     {
-        rest.termination_grace_period_seconds = old_spec.termination_grace_period_seconds;
+        reverted.termination_grace_period_seconds = old_spec.termination_grace_period_seconds;
     }
-    if rest != *old_spec {
-        errors.forbidden(&path, format!("{UPDATABLE}\n{}", difference(&rest, old_spec)));
+    if reverted != *old_spec {
+        errors.forbidden(
+            &path,
+            format!("{IMMUTABLE_FIELDS_MESSAGE}\n{}", format_spec_diff(&reverted, old_spec)),
+        );
     }
 }
 
-fn restore_images(new: &mut [Container], old: &[Container]) {
+fn revert_images(new: &mut [Container], old: &[Container]) {
     for (new, old) in new.iter_mut().zip(old) {
         new.image.clone_from(&old.image);
     }
 }
 
 /// Checks `activeDeadlineSeconds`, which can be set or shortened.
-fn deadline(errors: &mut Errors, new: &PodSpec, old: &PodSpec, path: &Path<'_>) {
+fn validate_deadline_update(errors: &mut Errors, new: &PodSpec, old: &PodSpec, path: &Path<'_>) {
     match (new.active_deadline_seconds, old.active_deadline_seconds) {
         (Some(new), Some(old)) if old < new => {
             errors.invalid(path, new, "must be less than or equal to previous value");
@@ -80,19 +88,24 @@ fn deadline(errors: &mut Errors, new: &PodSpec, old: &PodSpec, path: &Path<'_>) 
     }
 }
 
-fn added_tolerations(errors: &mut Errors, new: &[Toleration], old: &[Toleration], path: &Path<'_>) {
-    fn identity(one: &Toleration) -> impl Eq + std::hash::Hash {
-        (&one.key, &one.operator, &one.value, &one.effect)
+fn validate_tolerations_only_added(
+    errors: &mut Errors,
+    new: &[Toleration],
+    old: &[Toleration],
+    path: &Path<'_>,
+) {
+    fn toleration_key(toleration: &Toleration) -> impl Eq + std::hash::Hash {
+        (&toleration.key, &toleration.operator, &toleration.value, &toleration.effect)
     }
-    let kept: HashSet<_> = new.iter().map(identity).collect();
-    if !old.iter().all(|old| kept.contains(&identity(old))) {
+    let new_keys: HashSet<_> = new.iter().map(toleration_key).collect();
+    if !old.iter().all(|old| new_keys.contains(&toleration_key(old))) {
         let detail = "existing toleration can not be modified except its tolerationSeconds";
         errors.forbidden(path, detail);
     }
 }
 
 /// Fields in which two specifications differ, each with both values.
-fn difference(new: &PodSpec, old: &PodSpec) -> String {
+fn format_spec_diff(new: &PodSpec, old: &PodSpec) -> String {
     let new = json(new);
     let old = json(old);
     let empty = serde_json::Map::new();
@@ -113,17 +126,17 @@ fn difference(new: &PodSpec, old: &PodSpec) -> String {
 }
 
 /// Checks ephemeral containers. They can be added, but not changed or removed.
-pub(super) fn ephemeral(errors: &mut Errors, new: &PodSpec, old: &PodSpec) {
+pub(super) fn validate_ephemeral_update(errors: &mut Errors, new: &PodSpec, old: &PodSpec) {
     let root = Path::root("spec");
 
     let path = root.child("ephemeralContainers");
-    let kept: HashMap<&str, _> = list(&new.ephemeral_containers)
+    let new_containers: HashMap<&str, _> = list(&new.ephemeral_containers)
         .iter()
         .rev()
         .map(|container| (container.name.as_str(), container))
         .collect();
     for old in list(&old.ephemeral_containers) {
-        let verb = match kept.get(old.name.as_str()) {
+        let verb = match new_containers.get(old.name.as_str()) {
             None => "removed",
             Some(new) if *new != old => "changed",
             Some(_) => continue,

@@ -9,12 +9,12 @@ use k8s_openapi::api::core::v1::{
 
 use super::{env, resources};
 use crate::field::{Errors, Path, json, list, text};
-use crate::kinds::core::pod::env::Exposure;
-use crate::kinds::core::pod::security::{descending_path, no_backsteps};
+use crate::kinds::core::pod::env::ExposedAs;
+use crate::kinds::core::pod::security::{reject_parent_dir_components, validate_relative_path};
 use crate::kinds::core::{persistent_volume_claim, remote_volume};
 use crate::validation::{meta, names};
 
-pub(super) fn volumes(errors: &mut Errors, volumes: &[Volume], path: &Path<'_>) {
+pub(super) fn validate_volumes(errors: &mut Errors, volumes: &[Volume], path: &Path<'_>) {
     let mut seen = HashSet::new();
     for (index, volume) in volumes.iter().enumerate() {
         let path = path.index(index);
@@ -23,30 +23,37 @@ pub(super) fn volumes(errors: &mut Errors, volumes: &[Volume], path: &Path<'_>) 
         if !volume.name.is_empty() && !seen.insert(volume.name.as_str()) {
             errors.duplicate(&name_path, volume.name.as_str());
         }
-        let Some(kind) = one_source(errors, volume, &path) else { continue };
-        sources(errors, volume, &path);
-        if remote_volume::is_remote(kind) {
+        let Some(kind) = validate_volume_has_one_source(errors, volume, &path) else { continue };
+        validate_mountable_sources(errors, volume, &path);
+        if remote_volume::is_remote_source(kind) {
             errors.portability(|errors| {
-                remote_volume::validate(errors, kind, &json(volume)[kind], &volume.name, &path)
+                remote_volume::validate_source(
+                    errors,
+                    kind,
+                    &json(volume)[kind],
+                    &volume.name,
+                    &path,
+                )
             });
         }
     }
 }
 
 /// Checks the rules that need a pod, which templates may break.
-pub(super) fn in_pod(errors: &mut Errors, pod: &str, spec: &PodSpec) {
+pub(super) fn validate_volumes_of_pod(errors: &mut Errors, pod_name: &str, spec: &PodSpec) {
     let volumes = list(&spec.volumes);
     let path = Path::root("spec.volumes");
-    let claim_of =
-        |volume: &Volume| volume.ephemeral.as_ref().map(|_| format!("{pod}-{}", volume.name));
-    let created: HashSet<String> = volumes.iter().filter_map(claim_of).collect();
+    let ephemeral_claim_name =
+        |volume: &Volume| volume.ephemeral.as_ref().map(|_| format!("{pod_name}-{}", volume.name));
+    let ephemeral_claims: HashSet<String> =
+        volumes.iter().filter_map(ephemeral_claim_name).collect();
     for (index, volume) in volumes.iter().enumerate() {
         let path = path.index(index);
         if let Some(image) = &volume.image {
             errors.non_empty(text(&image.reference), &path.child("image.reference"));
         }
         errors.portability(|errors| {
-            if let Some(claim) = claim_of(volume) {
+            if let Some(claim) = ephemeral_claim_name(volume) {
                 for message in names::dns1123_subdomain(&claim) {
                     errors.invalid(
                         &path.child("name"),
@@ -56,7 +63,7 @@ pub(super) fn in_pod(errors: &mut Errors, pod: &str, spec: &PodSpec) {
                 }
             }
             if let Some(source) = &volume.persistent_volume_claim
-                && created.contains(&source.claim_name)
+                && ephemeral_claims.contains(&source.claim_name)
             {
                 let detail = "must not reference a PVC that gets created for an ephemeral volume";
                 errors.invalid(
@@ -66,9 +73,8 @@ pub(super) fn in_pod(errors: &mut Errors, pod: &str, spec: &PodSpec) {
                 );
             }
             let path = path.child("projected.sources");
-            for (index, source) in
-                volume.projected.iter().flat_map(|all| list(&all.sources)).enumerate()
-            {
+            let sources = volume.projected.iter().flat_map(|projected| list(&projected.sources));
+            for (index, source) in sources.enumerate() {
                 if source.service_account_token.is_some()
                     && text(&spec.service_account_name).is_empty()
                 {
@@ -81,7 +87,11 @@ pub(super) fn in_pod(errors: &mut Errors, pod: &str, spec: &PodSpec) {
 }
 
 /// The field of the volume's source, if it has exactly one.
-fn one_source(errors: &mut Errors, volume: &Volume, path: &Path<'_>) -> Option<&'static str> {
+fn validate_volume_has_one_source(
+    errors: &mut Errors,
+    volume: &Volume,
+    path: &Path<'_>,
+) -> Option<&'static str> {
     let present = [
         ("emptyDir", volume.empty_dir.is_some()),
         ("hostPath", volume.host_path.is_some()),
@@ -114,11 +124,15 @@ fn one_source(errors: &mut Errors, volume: &Volume, path: &Path<'_>) -> Option<&
         ("ephemeral", volume.ephemeral.is_some()),
         ("image", volume.image.is_some()),
     ];
-    only_source(errors, present.into_iter().filter_map(|(field, set)| set.then_some(field)), path)
+    require_single_source(
+        errors,
+        present.into_iter().filter_map(|(field, is_set)| is_set.then_some(field)),
+        path,
+    )
 }
 
 /// Returns the only one of the fields with a source, or reports that there are none or more.
-pub(crate) fn only_source<'a>(
+pub(crate) fn require_single_source<'a>(
     errors: &mut Errors,
     mut fields: impl Iterator<Item = &'a str>,
     path: &Path<'_>,
@@ -135,7 +149,7 @@ pub(crate) fn only_source<'a>(
 }
 
 /// Checks the sources that the agent mounts.
-fn sources(errors: &mut Errors, volume: &Volume, path: &Path<'_>) {
+fn validate_mountable_sources(errors: &mut Errors, volume: &Volume, path: &Path<'_>) {
     if let Some(limit) = volume.empty_dir.as_ref().and_then(|source| source.size_limit.as_ref())
         && resources::is_negative(limit)
     {
@@ -143,32 +157,32 @@ fn sources(errors: &mut Errors, volume: &Volume, path: &Path<'_>) {
         errors.forbidden(&path.child("emptyDir.sizeLimit"), detail);
     }
     if let Some(source) = &volume.host_path {
-        host_path(errors, source, &path.child("hostPath"));
+        validate_host_path(errors, source, &path.child("hostPath"));
     }
     if let Some(source) = &volume.secret {
         let path = path.child("secret");
         errors.non_empty(text(&source.secret_name), &path.child("secretName"));
-        mode(errors, source.default_mode, &path.child("defaultMode"));
-        items(errors, list(&source.items), &path.child("items"));
+        validate_file_mode(errors, source.default_mode, &path.child("defaultMode"));
+        validate_key_to_path_items(errors, list(&source.items), &path.child("items"));
     }
     if let Some(source) = &volume.config_map {
         let path = path.child("configMap");
         errors.non_empty(&source.name, &path.child("name"));
-        mode(errors, source.default_mode, &path.child("defaultMode"));
-        items(errors, list(&source.items), &path.child("items"));
+        validate_file_mode(errors, source.default_mode, &path.child("defaultMode"));
+        validate_key_to_path_items(errors, list(&source.items), &path.child("items"));
     }
     if let Some(source) = &volume.downward_api {
         let path = path.child("downwardAPI");
-        mode(errors, source.default_mode, &path.child("defaultMode"));
+        validate_file_mode(errors, source.default_mode, &path.child("defaultMode"));
         // Upstream names the source, not the item, in these.
         for file in list(&source.items) {
-            downward_file(errors, file, &path);
+            validate_downward_api_file(errors, file, &path);
         }
     }
     if let Some(source) = &volume.projected {
         let path = path.child("projected");
-        mode(errors, source.default_mode, &path.child("defaultMode"));
-        projections(errors, list(&source.sources), &path);
+        validate_file_mode(errors, source.default_mode, &path.child("defaultMode"));
+        validate_projected_sources(errors, list(&source.sources), &path);
     }
     if let Some(source) = &volume.persistent_volume_claim {
         let path = path.child("persistentVolumeClaim");
@@ -180,21 +194,25 @@ fn sources(errors: &mut Errors, volume: &Volume, path: &Path<'_>) {
             None => errors.required(&path, ""),
             Some(template) => {
                 errors.portability(|errors| {
-                    meta::claim_template_meta(
+                    meta::validate_claim_template_metadata(
                         errors,
                         template.metadata.as_ref(),
                         &path.child("metadata"),
                     )
                 });
-                persistent_volume_claim::claim_spec(errors, &template.spec, &path.child("spec"))
+                persistent_volume_claim::validate_claim_spec(
+                    errors,
+                    &template.spec,
+                    &path.child("spec"),
+                )
             }
         }
     }
     if let Some(source) = &volume.nfs {
-        nfs(errors, &source.server, &source.path, &path.child("nfs"));
+        validate_nfs_source(errors, &source.server, &source.path, &path.child("nfs"));
     }
     if let Some(source) = &volume.csi {
-        csi_driver(errors, &source.driver, &path.child("csi.driver"));
+        validate_csi_driver_name(errors, &source.driver, &path.child("csi.driver"));
     }
     if let Some(source) = &volume.image {
         let path = path.child("image");
@@ -207,9 +225,13 @@ fn sources(errors: &mut Errors, volume: &Volume, path: &Path<'_>) {
     }
 }
 
-pub(crate) fn host_path(errors: &mut Errors, source: &HostPathVolumeSource, path: &Path<'_>) {
+pub(crate) fn validate_host_path(
+    errors: &mut Errors,
+    source: &HostPathVolumeSource,
+    path: &Path<'_>,
+) {
     errors.non_empty(&source.path, &path.child("path"));
-    no_backsteps(errors, &source.path, &path.child("path"));
+    reject_parent_dir_components(errors, &source.path, &path.child("path"));
     let kinds = [
         "",
         "BlockDevice",
@@ -224,7 +246,12 @@ pub(crate) fn host_path(errors: &mut Errors, source: &HostPathVolumeSource, path
 }
 
 /// Checks an NFS export.
-pub(crate) fn nfs(errors: &mut Errors, server: &str, export: &str, path: &Path<'_>) {
+pub(crate) fn validate_nfs_source(
+    errors: &mut Errors,
+    server: &str,
+    export: &str,
+    path: &Path<'_>,
+) {
     errors.non_empty(server, &path.child("server"));
     errors.non_empty(export, &path.child("path"));
     if !export.starts_with('/') {
@@ -232,7 +259,7 @@ pub(crate) fn nfs(errors: &mut Errors, server: &str, export: &str, path: &Path<'
     }
 }
 
-pub(crate) fn csi_driver(errors: &mut Errors, driver: &str, path: &Path<'_>) {
+pub(crate) fn validate_csi_driver_name(errors: &mut Errors, driver: &str, path: &Path<'_>) {
     if driver.is_empty() {
         errors.required(path, "");
         return;
@@ -241,7 +268,7 @@ pub(crate) fn csi_driver(errors: &mut Errors, driver: &str, path: &Path<'_>) {
     errors.invalid_each(path, driver, names::dns1123_subdomain(&driver.to_lowercase()));
 }
 
-fn mode(errors: &mut Errors, mode: Option<i32>, path: &Path<'_>) {
+fn validate_file_mode(errors: &mut Errors, mode: Option<i32>, path: &Path<'_>) {
     if let Some(mode) = mode
         && !(0..=0o777).contains(&mode)
     {
@@ -250,30 +277,30 @@ fn mode(errors: &mut Errors, mode: Option<i32>, path: &Path<'_>) {
     }
 }
 
-fn items(errors: &mut Errors, items: &[KeyToPath], path: &Path<'_>) {
+fn validate_key_to_path_items(errors: &mut Errors, items: &[KeyToPath], path: &Path<'_>) {
     for (index, item) in items.iter().enumerate() {
         let path = path.index(index);
         errors.non_empty(&item.key, &path.child("key"));
-        file_path(errors, &item.path, &path.child("path"));
-        mode(errors, item.mode, &path.child("mode"));
+        validate_file_path(errors, &item.path, &path.child("path"));
+        validate_file_mode(errors, item.mode, &path.child("mode"));
     }
 }
 
 /// Checks the path of a file in a volume. `..` is reserved for atomic updates of
 /// the volume.
-fn file_path(errors: &mut Errors, value: &str, path: &Path<'_>) {
+fn validate_file_path(errors: &mut Errors, value: &str, path: &Path<'_>) {
     errors.non_empty(value, path);
-    descending_path(errors, value, path);
+    validate_relative_path(errors, value, path);
     if value.starts_with("..") && !value.starts_with("../") && value != ".." {
         errors.invalid(path, value, "must not start with '..'");
     }
 }
 
-fn downward_file(errors: &mut Errors, file: &DownwardAPIVolumeFile, path: &Path<'_>) {
-    file_path(errors, &file.path, &path.child("path"));
+fn validate_downward_api_file(errors: &mut Errors, file: &DownwardAPIVolumeFile, path: &Path<'_>) {
+    validate_file_path(errors, &file.path, &path.child("path"));
     match (&file.field_ref, &file.resource_field_ref) {
         (Some(field), resource) => {
-            env::field_ref(errors, field, Exposure::File, &path.child("fieldRef"));
+            env::validate_field_ref(errors, field, ExposedAs::File, &path.child("fieldRef"));
             if resource.is_some() {
                 let detail = "fieldRef and resourceFieldRef can not be specified simultaneously";
                 errors.invalid(path, "resource", detail);
@@ -281,56 +308,56 @@ fn downward_file(errors: &mut Errors, file: &DownwardAPIVolumeFile, path: &Path<
         }
         (None, Some(resource)) => {
             let path = path.child("resourceFieldRef");
-            env::resource_field_ref(errors, resource, Exposure::File, &path);
+            env::validate_resource_field_ref(errors, resource, ExposedAs::File, &path);
         }
         (None, None) => {
             errors.required(path, "one of fieldRef and resourceFieldRef is required");
         }
     }
-    mode(errors, file.mode, &path.child("mode"));
+    validate_file_mode(errors, file.mode, &path.child("mode"));
 }
 
-fn projections(errors: &mut Errors, sources: &[VolumeProjection], path: &Path<'_>) {
+fn validate_projected_sources(errors: &mut Errors, sources: &[VolumeProjection], path: &Path<'_>) {
     let sources_path = path.child("sources");
-    let mut paths: Vec<&str> = Vec::new();
+    let mut file_paths: Vec<&str> = Vec::new();
     for (index, source) in sources.iter().enumerate() {
         let path = sources_path.index(index);
-        let mut count = 0;
+        let mut source_count = 0;
         if let Some(secret) = &source.secret {
-            count += 1;
+            source_count += 1;
             let path = path.child("secret");
             errors.non_empty(&secret.name, &path.child("name"));
-            items(errors, list(&secret.items), &path.child("items"));
-            paths.extend(list(&secret.items).iter().map(|item| item.path.as_str()));
+            validate_key_to_path_items(errors, list(&secret.items), &path.child("items"));
+            file_paths.extend(list(&secret.items).iter().map(|item| item.path.as_str()));
         }
         if let Some(map) = &source.config_map {
-            count += 1;
+            source_count += 1;
             let path = path.child("configMap");
             errors.non_empty(&map.name, &path.child("name"));
-            items(errors, list(&map.items), &path.child("items"));
-            paths.extend(list(&map.items).iter().map(|item| item.path.as_str()));
+            validate_key_to_path_items(errors, list(&map.items), &path.child("items"));
+            file_paths.extend(list(&map.items).iter().map(|item| item.path.as_str()));
         }
         if let Some(downward) = &source.downward_api {
-            count += 1;
+            source_count += 1;
             let path = path.child("downwardAPI");
             for file in list(&downward.items) {
-                downward_file(errors, file, &path);
-                paths.push(&file.path);
+                validate_downward_api_file(errors, file, &path);
+                file_paths.push(&file.path);
             }
         }
         if let Some(token) = &source.service_account_token {
-            count += 1;
+            source_count += 1;
             let path = path.child("serviceAccountToken");
-            token_expiration(errors, token.expiration_seconds, &path);
-            file_path(errors, &token.path, &path.child("path"));
+            validate_token_expiration(errors, token.expiration_seconds, &path);
+            validate_file_path(errors, &token.path, &path.child("path"));
         }
         // Upstream drops `clusterTrustBundle` and `podCertificate` unchecked, and the agent skips them.
-        if count > 1 {
+        if source_count > 1 {
             errors.forbidden(&path, "may not specify more than 1 volume type per source");
         }
     }
     let mut seen = HashSet::new();
-    for value in paths {
+    for value in file_paths {
         if !value.is_empty() && !seen.insert(value) {
             errors.invalid(path, value, "conflicting duplicate paths");
         }
@@ -338,7 +365,11 @@ fn projections(errors: &mut Errors, sources: &[VolumeProjection], path: &Path<'_
 }
 
 /// Checks `expirationSeconds` of the request for a token at `path`.
-pub(crate) fn token_expiration(errors: &mut Errors, seconds: Option<i64>, path: &Path<'_>) {
+pub(crate) fn validate_token_expiration(
+    errors: &mut Errors,
+    seconds: Option<i64>,
+    path: &Path<'_>,
+) {
     let detail = match seconds {
         Some(..600) => "may not specify a duration less than 10 minutes",
         Some(seconds) if seconds > 1 << 32 => "may not specify a duration larger than 2^32 seconds",

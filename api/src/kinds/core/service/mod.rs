@@ -10,7 +10,7 @@ use k8s_openapi::api::core::v1::{
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use serde_json::Value;
 
-use crate::catalogue::subresources::{PROXY_VERBS, status, sub};
+use crate::catalogue::subresources::{PROXY_VERBS, new_subresource, status};
 use crate::catalogue::{Part, Resource, Rules, Typed, Validate};
 use crate::field::{Errors, IMMUTABLE, Path, SPEC, fill, fill_text, json, list, or_default, text};
 use crate::table::{self, AGE, Column, NAME, NONE, Printer};
@@ -28,11 +28,11 @@ pub(crate) const ENTRY: Resource = Resource {
     short_names: &["svc"],
     categories: &["all"],
     subresources: &[
-        sub("proxy", "ServiceProxyOptions", "", "v1", PROXY_VERBS),
+        new_subresource("proxy", "ServiceProxyOptions", "", "v1", PROXY_VERBS),
         status("Service", "", "v1"),
     ],
     behaviour: &Typed::<Service> {
-        default: Some(default),
+        default: Some(set_defaults),
         prepare: Some(prepare),
         rules: Rules::STATUS,
         printer: &PRINTER,
@@ -43,12 +43,12 @@ pub(crate) const ENTRY: Resource = Resource {
 };
 
 /// Default time-out of session affinity: three hours.
-const AFFINITY_SECONDS: i32 = 10_800;
+const DEFAULT_AFFINITY_TIMEOUT_SECONDS: i32 = 10_800;
 
-fn default(service: &mut Service) {
+fn set_defaults(service: &mut Service) {
     let spec = service.spec.get_or_insert_default();
     fill_text(&mut spec.type_, "ClusterIP");
-    session_affinity(spec);
+    default_session_affinity(spec);
     for port in spec.ports.iter_mut().flatten() {
         fill_text(&mut port.protocol, "TCP");
         match &port.target_port {
@@ -61,22 +61,26 @@ fn default(service: &mut Service) {
             Some(_) => {}
         }
     }
-    let kind = spec.type_.clone().unwrap_or_default();
-    let external_ips = spec.external_ips.as_ref().is_some_and(|ips| !ips.is_empty());
-    if matches!(kind.as_str(), "NodePort" | "LoadBalancer") || (kind == "ClusterIP" && external_ips)
+    let service_type = spec.type_.clone().unwrap_or_default();
+    let has_external_ips = spec.external_ips.as_ref().is_some_and(|ips| !ips.is_empty());
+    if matches!(service_type.as_str(), "NodePort" | "LoadBalancer")
+        || (service_type == "ClusterIP" && has_external_ips)
     {
         fill_text(&mut spec.external_traffic_policy, "Cluster");
     }
-    if kind != "ExternalName" {
+    if service_type != "ExternalName" {
         fill(&mut spec.internal_traffic_policy, "Cluster".to_owned());
     } else {
         spec.internal_traffic_policy
             .take_if(|policy| matches!(policy.as_str(), "Cluster" | "Local"));
     }
-    if kind == "LoadBalancer" {
+    if service_type == "LoadBalancer" {
         fill(&mut spec.allocate_load_balancer_node_ports, true);
-        let status = service.status.iter_mut().filter_map(|status| status.load_balancer.as_mut());
-        for ingress in status.flat_map(|balancer| balancer.ingress.iter_mut().flatten()) {
+        let load_balancer = service
+            .status
+            .iter_mut()
+            .filter_map(|load_balancer| load_balancer.load_balancer.as_mut());
+        for ingress in load_balancer.flat_map(|balancer| balancer.ingress.iter_mut().flatten()) {
             if ingress.ip.as_ref().is_some_and(|ip| !ip.is_empty()) {
                 fill(&mut ingress.ip_mode, "VIP".to_owned());
             }
@@ -84,7 +88,7 @@ fn default(service: &mut Service) {
     }
 }
 
-fn session_affinity(spec: &mut ServiceSpec) {
+fn default_session_affinity(spec: &mut ServiceSpec) {
     fill_text(&mut spec.session_affinity, "None");
     match spec.session_affinity.as_deref() {
         Some("None") => spec.session_affinity_config = None,
@@ -92,7 +96,7 @@ fn session_affinity(spec: &mut ServiceSpec) {
             let config =
                 spec.session_affinity_config.get_or_insert_with(SessionAffinityConfig::default);
             let client = config.client_ip.get_or_insert_with(ClientIPConfig::default);
-            fill(&mut client.timeout_seconds, AFFINITY_SECONDS);
+            fill(&mut client.timeout_seconds, DEFAULT_AFFINITY_TIMEOUT_SECONDS);
         }
         _ => {}
     }
@@ -112,10 +116,10 @@ fn prepare(service: &mut Service) {
     {
         spec.cluster_ips = Some(vec![ip.clone()]);
     }
-    let headless = spec.cluster_ip.as_deref() == Some("None");
-    let selects = spec.selector.as_ref().is_some_and(|selector| !selector.is_empty());
-    let both = headless && !selects;
-    let policy = if both { "RequireDualStack" } else { "SingleStack" };
+    let is_headless_service = spec.cluster_ip.as_deref() == Some("None");
+    let has_selector = spec.selector.as_ref().is_some_and(|selector| !selector.is_empty());
+    let needs_both_families = is_headless_service && !has_selector;
+    let policy = if needs_both_families { "RequireDualStack" } else { "SingleStack" };
     fill(&mut spec.ip_family_policy, policy.to_owned());
 }
 
@@ -134,29 +138,27 @@ impl Validate for Service {
 
     fn validate(errors: &mut Errors, service: &Self) {
         spec::validate(errors, &or_default(&service.spec));
-        annotations(errors, service);
+        validate_legacy_annotations(errors, service);
     }
 
     /// Checks an update of a Service. Its address is immutable, except when the type
     /// changes from or to `ExternalName`, which has no address.
     fn validate_update(errors: &mut Errors, new: &Self, old: &Self, part: Part) {
         if part == Part::Status {
-            status_rules(errors, new);
+            validate_load_balancer_status(errors, new);
             return;
         }
         Self::validate(errors, new);
         let new = or_default(&new.spec);
         let old = or_default(&old.spec);
-        let had = has_address(&old);
-        let has = has_address(&new);
-        if had && has {
+        if type_uses_cluster_ip(&old) && type_uses_cluster_ip(&new) {
             let new_ip = text(&new.cluster_ip);
             let old_ip = text(&old.cluster_ip);
             if !old_ip.is_empty() && new_ip != old_ip {
                 // Upstream reports the list first, then the field that mirrors it.
                 let path = SPEC.child("clusterIPs");
-                errors.invalid(&path.index(0), json(list(&new.cluster_ips)), IMMUTABLE_IP);
-                errors.invalid(&SPEC.child("clusterIP"), new_ip, IMMUTABLE_IP);
+                errors.invalid(&path.index(0), json(list(&new.cluster_ips)), IMMUTABLE_IP_MESSAGE);
+                errors.invalid(&SPEC.child("clusterIP"), new_ip, IMMUTABLE_IP_MESSAGE);
             }
             let new_family = list(&new.ip_families).first();
             let old_family = list(&old.ip_families).first();
@@ -167,18 +169,18 @@ impl Validate for Service {
             }
         }
         if text(&old.type_) == "LoadBalancer" && text(&new.type_) == "LoadBalancer" {
-            let new = &new.load_balancer_class;
-            let old = &old.load_balancer_class;
-            if new != old {
+            let new_class = &new.load_balancer_class;
+            let old_class = &old.load_balancer_class;
+            if new_class != old_class {
                 let detail = "may not change once set";
-                errors.invalid(&SPEC.child("loadBalancerClass"), text(new), detail);
+                errors.invalid(&SPEC.child("loadBalancerClass"), text(new_class), detail);
             }
         }
-        let checks_health = |spec: &ServiceSpec| {
+        let needs_health_check_port = |spec: &ServiceSpec| {
             text(&spec.type_) == "LoadBalancer" && text(&spec.external_traffic_policy) == "Local"
         };
-        if checks_health(&new)
-            && checks_health(&old)
+        if needs_health_check_port(&new)
+            && needs_health_check_port(&old)
             && new.health_check_node_port != old.health_check_node_port
         {
             errors.forbidden(&SPEC.child("healthCheckNodePort"), IMMUTABLE);
@@ -186,46 +188,54 @@ impl Validate for Service {
     }
 }
 
-const IMMUTABLE_IP: &str = "may not change once set";
+const IMMUTABLE_IP_MESSAGE: &str = "may not change once set";
 
-fn has_address(spec: &ServiceSpec) -> bool {
+fn type_uses_cluster_ip(spec: &ServiceSpec) -> bool {
     matches!(text(&spec.type_), "ClusterIP" | "NodePort" | "LoadBalancer")
 }
 
 fn is_headless(spec: &ServiceSpec) -> bool {
-    has_address(spec) && text(&spec.cluster_ip) == "None"
+    type_uses_cluster_ip(spec) && text(&spec.cluster_ip) == "None"
 }
 
 /// Checks the annotations that are older forms of other settings.
-fn annotations(errors: &mut Errors, service: &Service) {
-    const MODE: &str = "service.kubernetes.io/topology-mode";
-    const HINTS: &str = "service.kubernetes.io/topology-aware-hints";
-    const RANGES: &str = "service.beta.kubernetes.io/load-balancer-source-ranges";
-    let all = or_default(&service.metadata.annotations);
+fn validate_legacy_annotations(errors: &mut Errors, service: &Service) {
+    const TOPOLOGY_MODE: &str = "service.kubernetes.io/topology-mode";
+    const TOPOLOGY_HINTS: &str = "service.kubernetes.io/topology-aware-hints";
+    const SOURCE_RANGES: &str = "service.beta.kubernetes.io/load-balancer-source-ranges";
+    let annotations = or_default(&service.metadata.annotations);
     let spec = or_default(&service.spec);
     let path = Path::root("metadata.annotations");
-    if let (Some(mode), Some(hints)) = (all.get(MODE), all.get(HINTS))
+    if let (Some(mode), Some(hints)) =
+        (annotations.get(TOPOLOGY_MODE), annotations.get(TOPOLOGY_HINTS))
         && mode != hints
     {
-        let detail = format!("must match annotations[{HINTS}] when both are specified");
-        errors.invalid(&path.key(MODE), mode.as_str(), detail);
+        let detail = format!("must match annotations[{TOPOLOGY_HINTS}] when both are specified");
+        errors.invalid(&path.key(TOPOLOGY_MODE), mode.as_str(), detail);
     }
-    if let (Some(ranges), []) = (all.get(RANGES), list(&spec.load_balancer_source_ranges)) {
+    if let Some(ranges) = annotations.get(SOURCE_RANGES)
+        && list(&spec.load_balancer_source_ranges).is_empty()
+    {
         if text(&spec.type_) != "LoadBalancer" {
-            errors.forbidden(&path.key(RANGES), "may only be used when `type` is 'LoadBalancer'");
+            errors.forbidden(
+                &path.key(SOURCE_RANGES),
+                "may only be used when `type` is 'LoadBalancer'",
+            );
         }
-        for range in ranges.split(',').filter(|_| !ranges.trim().is_empty()) {
-            errors.format(&path.key(RANGES), range.trim(), names::cidr);
+        if !ranges.trim().is_empty() {
+            for range in ranges.split(',') {
+                errors.format(&path.key(SOURCE_RANGES), range.trim(), names::cidr);
+            }
         }
     }
 }
 
-fn status_rules(errors: &mut Errors, service: &Service) {
+fn validate_load_balancer_status(errors: &mut Errors, service: &Service) {
     let balancer = service.status.as_ref().and_then(|status| status.load_balancer.as_ref());
     let path = Path::root("status.loadBalancer.ingress");
-    let kind = service.spec.as_ref().map(|spec| text(&spec.type_)).unwrap_or_default();
+    let service_type = service.spec.as_ref().map(|spec| text(&spec.type_)).unwrap_or_default();
     let ingresses = balancer.map(|balancer| list(&balancer.ingress)).unwrap_or_default();
-    if kind != "LoadBalancer" && !ingresses.is_empty() {
+    if service_type != "LoadBalancer" && !ingresses.is_empty() {
         errors.forbidden(&path, "may only be used when `spec.type` is \"LoadBalancer\"");
         return;
     }
@@ -258,41 +268,43 @@ static PRINTER: Printer = Printer {
     ],
     row: |object, now| {
         let spec = &object["spec"];
-        let ports = |port: &Value| {
-            let node = table::number(&port["nodePort"]);
-            let node = if node > 0 { format!(":{node}") } else { String::new() };
+        let format_port = |port: &Value| {
+            let node_port = table::integer_or_zero(&port["nodePort"]);
+            let node_port_suffix =
+                if node_port > 0 { format!(":{node_port}") } else { String::new() };
             format!(
-                "{}{node}/{}",
-                table::number(&port["port"]),
+                "{}{node_port_suffix}/{}",
+                table::integer_or_zero(&port["port"]),
                 table::text_or(&port["protocol"], "TCP")
             )
         };
-        let ports: Vec<String> = items(&spec["ports"]).iter().map(ports).collect();
+        let ports: Vec<String> = items(&spec["ports"]).iter().map(format_port).collect();
         vec![
             table::name(object),
             table::text_or(&spec["type"], "ClusterIP").into(),
             table::text_or(&spec["clusterIP"], NONE).into(),
-            external_ip(object).into(),
-            table::some_of(&ports, usize::MAX, NONE).into(),
+            format_external_ips(object).into(),
+            table::join_at_most(&ports, usize::MAX, NONE).into(),
             table::age(object, now),
-            table::labels(&spec["selector"]).into(),
+            table::format_labels(&spec["selector"]).into(),
         ]
     },
 };
 
-fn external_ip(service: &Value) -> String {
+fn format_external_ips(service: &Value) -> String {
     let spec = &service["spec"];
-    let own: Vec<&str> = items(&spec["externalIPs"]).iter().filter_map(Value::as_str).collect();
+    let external_ips: Vec<&str> =
+        items(&spec["externalIPs"]).iter().filter_map(Value::as_str).collect();
     match table::text_or(&spec["type"], "ClusterIP") {
         "ExternalName" => table::text_or(&spec["externalName"], NONE).to_owned(),
         "LoadBalancer" => {
-            let all: Vec<String> = table::balancer(service)
+            let addresses: Vec<String> = table::load_balancer_addresses(service)
                 .into_iter()
-                .chain(own.iter().map(|ip| (*ip).to_owned()))
+                .chain(external_ips.iter().map(|ip| (*ip).to_owned()))
                 .collect();
-            table::some_of(&all, usize::MAX, "<pending>")
+            table::join_at_most(&addresses, usize::MAX, "<pending>")
         }
-        _ if own.is_empty() => NONE.to_owned(),
-        _ => own.join(","),
+        _ if external_ips.is_empty() => NONE.to_owned(),
+        _ => external_ips.join(","),
     }
 }

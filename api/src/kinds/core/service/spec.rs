@@ -7,26 +7,26 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
 use super::is_headless;
 use crate::field::{Errors, Path, SPEC, json, list, text};
-use crate::kinds::discovery::reachable_ip;
+use crate::kinds::discovery::validate_endpoint_ip;
 use crate::validation::meta::labels;
 use crate::validation::names;
 
-const TYPES: [&str; 4] = ["ClusterIP", "ExternalName", "LoadBalancer", "NodePort"];
+const SERVICE_TYPES: [&str; 4] = ["ClusterIP", "ExternalName", "LoadBalancer", "NodePort"];
 /// Longest time-out of session affinity: a day.
 const AFFINITY_MAX_SECONDS: i32 = 86_400;
 
 pub(super) fn validate(errors: &mut Errors, spec: &ServiceSpec) {
-    errors.required_one_of(&SPEC.child("type"), spec.type_.as_deref(), &TYPES);
-    type_rules(errors, spec);
-    ports(errors, spec);
+    errors.required_one_of(&SPEC.child("type"), spec.type_.as_deref(), &SERVICE_TYPES);
+    validate_type_specific_fields(errors, spec);
+    validate_ports(errors, spec);
     labels(errors, spec.selector.as_ref(), &SPEC.child("selector"));
-    session_affinity(errors, spec);
-    cluster_ips(errors, spec);
+    validate_session_affinity(errors, spec);
+    validate_cluster_ips_and_families(errors, spec);
     for (index, ip) in list(&spec.external_ips).iter().enumerate() {
-        reachable_ip(errors, ip, &SPEC.child("externalIPs").index(index));
+        validate_endpoint_ip(errors, ip, &SPEC.child("externalIPs").index(index));
     }
-    traffic_policies(errors, spec);
-    load_balancer(errors, spec);
+    validate_traffic_policies(errors, spec);
+    validate_load_balancer_fields(errors, spec);
     errors.one_of(
         &SPEC.child("trafficDistribution"),
         spec.traffic_distribution.as_deref(),
@@ -34,7 +34,7 @@ pub(super) fn validate(errors: &mut Errors, spec: &ServiceSpec) {
     );
 }
 
-fn type_rules(errors: &mut Errors, spec: &ServiceSpec) {
+fn validate_type_specific_fields(errors: &mut Errors, spec: &ServiceSpec) {
     let ip = text(&spec.cluster_ip);
     match text(&spec.type_) {
         "LoadBalancer" | "NodePort" if ip == "None" => {
@@ -42,12 +42,12 @@ fn type_rules(errors: &mut Errors, spec: &ServiceSpec) {
             errors.invalid(&SPEC.child("clusterIPs").index(0), "None", detail);
         }
         "ExternalName" => {
-            for (field, set) in [
+            for (field, is_set) in [
                 ("clusterIPs", !ip.is_empty() || !list(&spec.cluster_ips).is_empty()),
                 ("ipFamilies", !list(&spec.ip_families).is_empty()),
                 ("ipFamilyPolicy", spec.ip_family_policy.is_some()),
             ] {
-                if set {
+                if is_set {
                     errors
                         .forbidden(&SPEC.child(field), "may not be set for ExternalName services");
                 }
@@ -55,41 +55,41 @@ fn type_rules(errors: &mut Errors, spec: &ServiceSpec) {
             let name = text(&spec.external_name);
             let path = SPEC.child("externalName");
             // The dot of an absolute name is fine.
-            let bare = name.strip_suffix('.').unwrap_or(name);
-            if bare.is_empty() {
+            let without_final_dot = name.strip_suffix('.').unwrap_or(name);
+            if without_final_dot.is_empty() {
                 errors.required(&path, "");
             } else {
-                errors.invalid_each(&path, name, names::dns1123_subdomain(bare));
+                errors.invalid_each(&path, name, names::dns1123_subdomain(without_final_dot));
             }
         }
         _ => {}
     }
 }
 
-fn ports(errors: &mut Errors, spec: &ServiceSpec) {
+fn validate_ports(errors: &mut Errors, spec: &ServiceSpec) {
     let ports = list(&spec.ports);
     let path = SPEC.child("ports");
     if ports.is_empty() && !is_headless(spec) && text(&spec.type_) != "ExternalName" {
         errors.required(&path, "");
     }
     let mut port_names = BTreeSet::new();
-    let mut numbers = HashSet::new();
+    let mut port_numbers = HashSet::new();
     let mut node_ports = HashSet::new();
     for (index, port) in ports.iter().enumerate() {
-        let item = path.index(index);
-        port_rules(errors, port, ports.len() > 1, &mut port_names, spec, &item);
-        if !numbers.insert((text(&port.protocol), port.port)) {
+        let port_path = path.index(index);
+        validate_port(errors, port, ports.len() > 1, &mut port_names, spec, &port_path);
+        if !port_numbers.insert((text(&port.protocol), port.port)) {
             let value = serde_json::json!({"port": port.port, "protocol": text(&port.protocol)});
-            errors.duplicate(&item, value);
+            errors.duplicate(&port_path, value);
         }
         let node_port = port.node_port.unwrap_or_default();
         if node_port != 0 && !node_ports.insert((text(&port.protocol), node_port)) {
-            errors.duplicate(&item.child("nodePort"), node_port);
+            errors.duplicate(&port_path.child("nodePort"), node_port);
         }
     }
 }
 
-fn port_rules<'a>(
+fn validate_port<'a>(
     errors: &mut Errors,
     port: &'a ServicePort,
     needs_name: bool,
@@ -134,7 +134,7 @@ fn port_rules<'a>(
     }
 }
 
-fn session_affinity(errors: &mut Errors, spec: &ServiceSpec) {
+fn validate_session_affinity(errors: &mut Errors, spec: &ServiceSpec) {
     let affinity = spec.session_affinity.as_deref();
     errors.required_one_of(&SPEC.child("sessionAffinity"), affinity, &["ClientIP", "None"]);
     let path = SPEC.child("sessionAffinityConfig");
@@ -160,18 +160,18 @@ fn session_affinity(errors: &mut Errors, spec: &ServiceSpec) {
     }
 }
 
-fn cluster_ips(errors: &mut Errors, spec: &ServiceSpec) {
+fn validate_cluster_ips_and_families(errors: &mut Errors, spec: &ServiceSpec) {
     if text(&spec.type_) == "ExternalName" {
         return;
     }
     let ips = list(&spec.cluster_ips);
     let path = SPEC.child("clusterIPs");
-    let first = text(&spec.cluster_ip);
-    if first.is_empty() {
+    let primary_ip = text(&spec.cluster_ip);
+    if primary_ip.is_empty() {
         if !ips.is_empty() {
             errors.invalid(&path, json(ips), "must be empty when `clusterIP` is not specified");
         }
-    } else if ips.first().is_some_and(|ip| ip != first) {
+    } else if ips.first().is_some_and(|ip| ip != primary_ip) {
         let detail = "first value must match `clusterIP`";
         errors.invalid(&path, json(ips), detail);
     }
@@ -205,49 +205,49 @@ fn cluster_ips(errors: &mut Errors, spec: &ServiceSpec) {
     );
 }
 
-fn traffic_policies(errors: &mut Errors, spec: &ServiceSpec) {
-    let external = text(&spec.external_traffic_policy);
+fn validate_traffic_policies(errors: &mut Errors, spec: &ServiceSpec) {
+    let external_policy = text(&spec.external_traffic_policy);
     let path = SPEC.child("externalTrafficPolicy");
-    let reachable = matches!(text(&spec.type_), "NodePort" | "LoadBalancer")
+    let is_externally_accessible = matches!(text(&spec.type_), "NodePort" | "LoadBalancer")
         || (text(&spec.type_) == "ClusterIP" && !list(&spec.external_ips).is_empty());
-    if reachable {
-        errors.required_one_of(&path, Some(external), &["Cluster", "Local"]);
-    } else if !external.is_empty() {
+    if is_externally_accessible {
+        errors.required_one_of(&path, Some(external_policy), &["Cluster", "Local"]);
+    } else if !external_policy.is_empty() {
         let detail = "may only be set for externally-accessible services";
-        errors.invalid(&path, external, detail);
+        errors.invalid(&path, external_policy, detail);
     }
-    let internal = spec.internal_traffic_policy.as_deref();
-    errors.one_of(&SPEC.child("internalTrafficPolicy"), internal, &["Cluster", "Local"]);
-    let health = spec.health_check_node_port.unwrap_or_default();
-    if health != 0 {
+    let internal_policy = spec.internal_traffic_policy.as_deref();
+    errors.one_of(&SPEC.child("internalTrafficPolicy"), internal_policy, &["Cluster", "Local"]);
+    let health_check_port = spec.health_check_node_port.unwrap_or_default();
+    if health_check_port != 0 {
         let path = SPEC.child("healthCheckNodePort");
-        if text(&spec.type_) == "LoadBalancer" && external == "Local" {
-            errors.in_range(&path, health, 1, 65535);
+        if text(&spec.type_) == "LoadBalancer" && external_policy == "Local" {
+            errors.in_range(&path, health_check_port, 1, 65535);
         } else {
             let detail = "may only be set when `type` is 'LoadBalancer' and \
                           `externalTrafficPolicy` is 'Local'";
-            errors.invalid(&path, health, detail);
+            errors.invalid(&path, health_check_port, detail);
         }
     }
 }
 
-fn load_balancer(errors: &mut Errors, spec: &ServiceSpec) {
-    let is = text(&spec.type_) == "LoadBalancer";
+fn validate_load_balancer_fields(errors: &mut Errors, spec: &ServiceSpec) {
+    let is_load_balancer = text(&spec.type_) == "LoadBalancer";
     let ranges = list(&spec.load_balancer_source_ranges);
     let path = SPEC.child("loadBalancerSourceRanges");
-    if !is && !ranges.is_empty() {
+    if !is_load_balancer && !ranges.is_empty() {
         errors.forbidden(&path, "may only be used when `type` is 'LoadBalancer'");
     }
     for (index, range) in ranges.iter().enumerate() {
         errors.invalid_each(&path.index(index), range, names::cidr(range.trim()));
     }
-    if !is && spec.allocate_load_balancer_node_ports.is_some() {
+    if !is_load_balancer && spec.allocate_load_balancer_node_ports.is_some() {
         let path = SPEC.child("allocateLoadBalancerNodePorts");
         errors.forbidden(&path, "may only be used when `type` is 'LoadBalancer'");
     }
     if let Some(class) = &spec.load_balancer_class {
         let path = SPEC.child("loadBalancerClass");
-        if !is {
+        if !is_load_balancer {
             errors.forbidden(&path, "may only be used when `type` is 'LoadBalancer'");
         } else {
             errors.format(&path, class, names::qualified_name);

@@ -4,17 +4,17 @@ use crate::kinds::testing::{Kind, row};
 
 use super::*;
 
-fn filled(spec: Value) -> Value {
+fn spec_with_defaults(spec: Value) -> Value {
     let object = json!({"metadata": {"name": "web"}, "spec": spec});
     let mut object: Service = serde_json::from_value(object).unwrap();
-    default(&mut object);
+    set_defaults(&mut object);
     prepare(&mut object);
     serde_json::to_value(object.spec).unwrap()
 }
 
 #[test]
 fn fills_in_a_minimal_service() {
-    let spec = filled(json!({"selector": {"app": "web"}, "ports": [{"port": 80}]}));
+    let spec = spec_with_defaults(json!({"selector": {"app": "web"}, "ports": [{"port": 80}]}));
     let expected = json!({
         "internalTrafficPolicy": "Cluster",
         "ipFamilyPolicy": "SingleStack",
@@ -28,31 +28,33 @@ fn fills_in_a_minimal_service() {
 
 #[test]
 fn each_type_gets_its_fields() {
-    let spec = filled(json!({"type": "LoadBalancer", "ports": [{"port": 1, "targetPort": "x"}]}));
+    let spec = spec_with_defaults(
+        json!({"type": "LoadBalancer", "ports": [{"port": 1, "targetPort": "x"}]}),
+    );
     assert_eq!(spec["externalTrafficPolicy"], "Cluster");
     assert_eq!(spec["allocateLoadBalancerNodePorts"], true);
     assert_eq!(spec["ports"][0]["targetPort"], "x");
 
-    let spec = filled(json!({"type": "ExternalName", "externalName": "a.b"}));
+    let spec = spec_with_defaults(json!({"type": "ExternalName", "externalName": "a.b"}));
     assert_eq!(spec["ipFamilies"], json!(null));
     assert_eq!(spec["internalTrafficPolicy"], json!(null));
 
-    let spec = filled(json!({"clusterIP": "None"}));
+    let spec = spec_with_defaults(json!({"clusterIP": "None"}));
     assert_eq!(spec["clusterIPs"], json!(["None"]));
     assert_eq!(spec["ipFamilyPolicy"], "RequireDualStack");
 
-    let spec = filled(json!({"sessionAffinity": "ClientIP"}));
+    let spec = spec_with_defaults(json!({"sessionAffinity": "ClientIP"}));
     assert_eq!(spec["sessionAffinityConfig"], json!({"clientIP": {"timeoutSeconds": 10800}}));
 }
 
-fn service() -> Kind<Service> {
+fn service_fixture() -> Kind<Service> {
     Kind {
         minimal: json!({
             "metadata": {"name": "web", "namespace": "dev"},
             "spec": {"selector": {"app": "web"}, "ports": [{"port": 80}]},
         }),
         default: |service| {
-            default(service);
+            set_defaults(service);
             prepare(service);
         },
     }
@@ -60,7 +62,7 @@ fn service() -> Kind<Service> {
 
 #[test]
 fn services() {
-    service().creates(&[
+    service_fixture().assert_create_cases(&[
         ("/metadata/name", json!("1web"), &["metadata.name: Invalid: a DNS-1035 label must consist of"]),
         ("/spec/type", json!("x"), &["spec.type: NotSupported: supported values: \"ClusterIP\", \"ExternalName\", \"LoadBalancer\", \"NodePort\""]),
         ("/spec/type", json!("NodePort"), &[]),
@@ -96,19 +98,22 @@ fn services() {
         ("/spec/externalTrafficPolicy", json!("Local"), &["spec.externalTrafficPolicy: Invalid: may only be set for externally-accessible services"]),
         ("/spec/selector", json!({"a": "b c"}), &["spec.selector: Invalid"]),
     ]);
-    service().creates_with(
+    service_fixture().assert_create_errors(
         &[
             ("/spec/sessionAffinity", json!("ClientIP")),
             ("/spec/sessionAffinityConfig", json!({"clientIP": {"timeoutSeconds": 90000}})),
         ],
         &["spec.sessionAffinityConfig.clientIP.timeoutSeconds: Invalid: must be greater than 0 and less than 86400"],
     );
-    service().creates_with(&[("/spec/clusterIP", json!("None")), ("/spec/ports", json!([]))], &[]);
-    service().creates_with(
+    service_fixture().assert_create_errors(
+        &[("/spec/clusterIP", json!("None")), ("/spec/ports", json!([]))],
+        &[],
+    );
+    service_fixture().assert_create_errors(
         &[("/spec/clusterIP", json!("None")), ("/spec/type", json!("NodePort"))],
         &["spec.clusterIPs[0]: Invalid: may not be set to 'None' for NodePort services"],
     );
-    service().creates_with(
+    service_fixture().assert_create_errors(
         &[("/spec/type", json!("ExternalName")), ("/spec/externalName", json!("example.com."))],
         &[],
     );
@@ -117,7 +122,7 @@ fn services() {
 #[test]
 fn cluster_ip_is_immutable() {
     let old = [("/spec/clusterIP", json!("10.96.0.7")), ("/spec/clusterIPs", json!(["10.96.0.7"]))];
-    service().updates_from(
+    service_fixture().assert_update_cases_from(
         &old,
         Part::Main,
         &[
@@ -133,7 +138,7 @@ fn cluster_ip_is_immutable() {
             ),
         ],
     );
-    service().updates(
+    service_fixture().assert_update_cases(
         Part::Status,
         &[(
             "/status",

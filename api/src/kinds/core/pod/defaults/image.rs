@@ -1,46 +1,51 @@
 //! Image pull policy that follows from an image reference.
 
 /// `Always` for `latest`, named or implied, else `IfNotPresent`.
-pub(super) fn pull_policy(reference: &str) -> &'static str {
-    if tag(reference) == Some("latest") { "Always" } else { "IfNotPresent" }
+pub(super) fn default_pull_policy(reference: &str) -> &'static str {
+    if image_tag(reference) == Some("latest") { "Always" } else { "IfNotPresent" }
 }
 
 /// The tag of a reference, `latest` when it has neither tag nor digest. A
 /// colon before the last slash belongs to a registry's port. A malformed name has no tag.
-fn tag(reference: &str) -> Option<&str> {
+fn image_tag(reference: &str) -> Option<&str> {
     let (name, digest) = match reference.split_once('@') {
         Some((name, digest)) => (name, Some(digest)),
         None => (reference, None),
     };
-    let last = name.rsplit('/').next().unwrap_or(name);
-    let repository =
-        last.split_once(':').map_or(name, |(_, tag)| &name[..name.len() - tag.len() - 1]);
-    if !is_repository(repository) {
+    // Look for the tag only after the last slash. An earlier colon introduces a registry's port.
+    let last_segment = name.rsplit('/').next().unwrap_or(name);
+    let explicit_tag = last_segment.split_once(':').map(|(_, tag)| tag);
+    let repository = match explicit_tag {
+        Some(tag) => &name[..name.len() - tag.len() - 1],
+        None => name,
+    };
+    if !is_valid_repository(repository) {
         return None;
     }
-    match (last.split_once(':'), digest) {
-        (Some((_, tag)), _) => Some(tag),
+    match (explicit_tag, digest) {
+        (Some(tag), _) => Some(tag),
         (None, Some(_)) => None,
         (None, None) => Some("latest"),
     }
 }
 
 /// Whether this is a lower-case path after an optional registry.
-fn is_repository(name: &str) -> bool {
-    let is_word = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit();
+fn is_valid_repository(name: &str) -> bool {
+    let is_lower_alphanumeric = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit();
     let is_separator =
         |text: &str| matches!(text, "." | "_" | "__") || text.bytes().all(|byte| byte == b'-');
-    let is_part = |part: &str| {
-        part.starts_with(is_word)
-            && part.ends_with(is_word)
-            && part.split(is_word).all(is_separator)
+    let is_path_component = |part: &str| {
+        part.starts_with(is_lower_alphanumeric)
+            && part.ends_with(is_lower_alphanumeric)
+            && part.split(is_lower_alphanumeric).all(is_separator)
     };
-    let is_registry =
-        |host: &str| host.starts_with('[') || host.to_ascii_lowercase().split(':').all(is_part);
+    let is_registry = |host: &str| {
+        host.starts_with('[') || host.to_ascii_lowercase().split(':').all(is_path_component)
+    };
     let is_image_id = name.len() == 64 && name.bytes().all(|byte| byte.is_ascii_hexdigit());
     match name.split_once('/') {
-        Some((first, path)) => is_registry(first) && path.split('/').all(is_part),
-        None => is_part(name) && !is_image_id,
+        Some((first, path)) => is_registry(first) && path.split('/').all(is_path_component),
+        None => is_path_component(name) && !is_image_id,
     }
 }
 
@@ -63,7 +68,7 @@ mod tests {
             ("nginx:latest@sha256:abc", "Always"),
         ];
         for (image, policy) in cases {
-            assert_eq!(pull_policy(image), policy, "{image}");
+            assert_eq!(default_pull_policy(image), policy, "{image}");
         }
     }
 }

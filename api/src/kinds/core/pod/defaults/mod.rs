@@ -14,52 +14,52 @@ use k8s_openapi::api::core::v1::{
 };
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 
-use super::resources::round_up;
+use super::resources::round_up_to_millis;
 use crate::field::{fill, fill_nonzero, fill_text};
 use crate::shape::equal;
 
 /// Fills in the pod template of a workload.
-pub(crate) fn pod_template(template: &mut PodTemplateSpec) {
-    pod_spec(template.spec.get_or_insert_default());
+pub(crate) fn fill_pod_template(template: &mut PodTemplateSpec) {
+    fill_pod_spec(template.spec.get_or_insert_default());
 }
 
 /// Whether two templates describe the same pods. One may be stored without a default
 /// that the other has, which is no reason for a rollout.
-pub fn same_spec(one: &PodSpec, other: &PodSpec) -> bool {
-    let defaulted = |spec: &PodSpec| {
+pub fn same_spec(first: &PodSpec, second: &PodSpec) -> bool {
+    let with_defaults = |spec: &PodSpec| {
         let mut spec = spec.clone();
-        pod_spec(&mut spec);
+        fill_pod_spec(&mut spec);
         spec
     };
-    one == other || equal(&defaulted(one), &defaulted(other))
+    first == second || equal(&with_defaults(first), &with_defaults(second))
 }
 
 /// Fills in what pods and pod templates have in common.
-pub(super) fn pod_spec(spec: &mut PodSpec) {
+pub(super) fn fill_pod_spec(spec: &mut PodSpec) {
     fill_text(&mut spec.dns_policy, "ClusterFirst");
     fill_text(&mut spec.restart_policy, "Always");
     fill(&mut spec.security_context, Default::default());
     fill(&mut spec.termination_grace_period_seconds, 30);
     fill_text(&mut spec.scheduler_name, "default-scheduler");
-    service_account(spec);
-    round_up([&mut spec.overhead]);
+    sync_service_account_fields(spec);
+    round_up_to_millis([&mut spec.overhead]);
     if let Some(pod) = &mut spec.resources {
-        round_up([&mut pod.limits, &mut pod.requests]);
+        round_up_to_millis([&mut pod.limits, &mut pod.requests]);
     }
     for volume in spec.volumes.iter_mut().flatten() {
-        volume::volume(volume);
+        volume::fill_volume_defaults(volume);
     }
     for container in spec.containers.iter_mut().chain(spec.init_containers.iter_mut().flatten()) {
-        fill_container(container);
+        fill_container_defaults(container);
     }
     for container in spec.ephemeral_containers.iter_mut().flatten() {
-        ephemeral_container(container);
+        fill_ephemeral_container_defaults(container);
     }
 }
 
 /// `serviceAccount` is the old name of `serviceAccountName`; each is readable
 /// under both.
-fn service_account(spec: &mut PodSpec) {
+fn sync_service_account_fields(spec: &mut PodSpec) {
     let name = [&spec.service_account_name, &spec.service_account]
         .into_iter()
         .flatten()
@@ -69,39 +69,39 @@ fn service_account(spec: &mut PodSpec) {
     spec.service_account = name;
 }
 
-fn fill_container(container: &mut Container) {
+fn fill_container_defaults(container: &mut Container) {
     let image = container.image.as_deref().unwrap_or_default();
-    fill_text(&mut container.image_pull_policy, image::pull_policy(image));
+    fill_text(&mut container.image_pull_policy, image::default_pull_policy(image));
     fill_text(&mut container.termination_message_path, "/dev/termination-log");
     fill_text(&mut container.termination_message_policy, "File");
     let resources = container.resources.get_or_insert_default();
-    round_up([&mut resources.limits, &mut resources.requests]);
+    round_up_to_millis([&mut resources.limits, &mut resources.requests]);
     for port in container.ports.iter_mut().flatten() {
         fill_text(&mut port.protocol, "TCP");
     }
-    env(&mut container.env);
+    fill_env_var_defaults(&mut container.env);
     let probes = [
         &mut container.liveness_probe,
         &mut container.readiness_probe,
         &mut container.startup_probe,
     ];
-    probes.into_iter().flatten().for_each(probe);
+    probes.into_iter().flatten().for_each(fill_probe_defaults);
     if let Some(lifecycle) = &mut container.lifecycle {
         let handlers = [&mut lifecycle.post_start, &mut lifecycle.pre_stop];
-        handlers.into_iter().flatten().for_each(handler);
+        handlers.into_iter().flatten().for_each(fill_lifecycle_handler_defaults);
     }
 }
 
-fn ephemeral_container(container: &mut EphemeralContainer) {
+fn fill_ephemeral_container_defaults(container: &mut EphemeralContainer) {
     let image = container.image.as_deref().unwrap_or_default();
-    fill_text(&mut container.image_pull_policy, image::pull_policy(image));
+    fill_text(&mut container.image_pull_policy, image::default_pull_policy(image));
     fill_text(&mut container.termination_message_path, "/dev/termination-log");
     fill_text(&mut container.termination_message_policy, "File");
     fill(&mut container.resources, Default::default());
-    env(&mut container.env);
+    fill_env_var_defaults(&mut container.env);
 }
 
-fn env(vars: &mut Option<Vec<EnvVar>>) {
+fn fill_env_var_defaults(vars: &mut Option<Vec<EnvVar>>) {
     for source in vars.iter_mut().flatten().filter_map(|var| var.value_from.as_mut()) {
         if let Some(field) = &mut source.field_ref {
             fill_text(&mut field.api_version, "v1");
@@ -115,26 +115,26 @@ fn env(vars: &mut Option<Vec<EnvVar>>) {
     }
 }
 
-fn probe(probe: &mut Probe) {
+fn fill_probe_defaults(probe: &mut Probe) {
     fill_nonzero(&mut probe.timeout_seconds, 1);
     fill_nonzero(&mut probe.period_seconds, 10);
     fill_nonzero(&mut probe.success_threshold, 1);
     fill_nonzero(&mut probe.failure_threshold, 3);
     if let Some(action) = &mut probe.http_get {
-        http_get(action);
+        fill_http_get_defaults(action);
     }
     if let Some(action) = &mut probe.grpc {
         fill(&mut action.service, String::new());
     }
 }
 
-fn handler(handler: &mut LifecycleHandler) {
+fn fill_lifecycle_handler_defaults(handler: &mut LifecycleHandler) {
     if let Some(action) = &mut handler.http_get {
-        http_get(action);
+        fill_http_get_defaults(action);
     }
 }
 
-fn http_get(action: &mut HTTPGetAction) {
+fn fill_http_get_defaults(action: &mut HTTPGetAction) {
     fill_text(&mut action.path, "/");
     fill_text(&mut action.scheme, "HTTP");
 }

@@ -8,7 +8,7 @@ use crate::field::{fill, fill_text};
 use crate::kinds::core::persistent_volume_claim;
 
 /// Mode 0644, which the API writes in decimal.
-const MODE: i32 = 0o644;
+const DEFAULT_FILE_MODE: i32 = 0o644;
 
 /// Fills in the sources that a pod's volume and a PersistentVolume have in common. A macro,
 /// because the same fields have different types there.
@@ -40,28 +40,28 @@ macro_rules! shared_source_defaults {
 pub(crate) use shared_source_defaults;
 
 /// Fills in a volume; one without any source is an `emptyDir`.
-pub(super) fn volume(volume: &mut Volume) {
+pub(super) fn fill_volume_defaults(volume: &mut Volume) {
     // A volume with nothing but its name equals a default one of that name.
     if *volume == (Volume { name: volume.name.clone(), ..Volume::default() }) {
         volume.empty_dir = Some(Default::default());
     }
     if let Some(source) = &mut volume.config_map {
-        fill(&mut source.default_mode, MODE);
+        fill(&mut source.default_mode, DEFAULT_FILE_MODE);
     }
     if let Some(source) = &mut volume.secret {
-        fill(&mut source.default_mode, MODE);
+        fill(&mut source.default_mode, DEFAULT_FILE_MODE);
     }
     if let Some(source) = &mut volume.downward_api {
-        fill(&mut source.default_mode, MODE);
-        source.items.iter_mut().flatten().for_each(downward_file);
+        fill(&mut source.default_mode, DEFAULT_FILE_MODE);
+        source.items.iter_mut().flatten().for_each(fill_downward_api_file_defaults);
     }
     if let Some(source) = &mut volume.projected {
-        fill(&mut source.default_mode, MODE);
-        source.sources.iter_mut().flatten().for_each(projection);
+        fill(&mut source.default_mode, DEFAULT_FILE_MODE);
+        source.sources.iter_mut().flatten().for_each(fill_projection_defaults);
     }
     shared_source_defaults!(volume);
     if let Some(source) = &mut volume.image {
-        let policy = image::pull_policy(source.reference.as_deref().unwrap_or_default());
+        let policy = image::default_pull_policy(source.reference.as_deref().unwrap_or_default());
         fill_text(&mut source.pull_policy, policy);
     }
     if let Some(template) =
@@ -71,16 +71,16 @@ pub(super) fn volume(volume: &mut Volume) {
     }
 }
 
-fn projection(source: &mut VolumeProjection) {
+fn fill_projection_defaults(source: &mut VolumeProjection) {
     if let Some(token) = &mut source.service_account_token {
         fill(&mut token.expiration_seconds, 3600);
     }
     if let Some(downward) = &mut source.downward_api {
-        downward.items.iter_mut().flatten().for_each(downward_file);
+        downward.items.iter_mut().flatten().for_each(fill_downward_api_file_defaults);
     }
 }
 
-fn downward_file(file: &mut DownwardAPIVolumeFile) {
+fn fill_downward_api_file_defaults(file: &mut DownwardAPIVolumeFile) {
     if let Some(field) = &mut file.field_ref {
         fill_text(&mut field.api_version, "v1");
     }

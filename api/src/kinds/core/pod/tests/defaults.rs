@@ -5,18 +5,18 @@ use serde_json::{Value, json};
 
 use crate::kinds::core::pod;
 
-fn filled(object: Value) -> Value {
+fn pod_with_defaults(object: Value) -> Value {
     let mut object: Pod = serde_json::from_value(object).unwrap();
-    pod::default(&mut object);
+    pod::set_defaults(&mut object);
     let once = serde_json::to_value(&object).unwrap();
-    pod::default(&mut object);
+    pod::set_defaults(&mut object);
     assert_eq!(once, serde_json::to_value(&object).unwrap(), "defaulting twice is once");
     once
 }
 
 #[test]
 fn fills_in_a_minimal_pod() {
-    let pod = filled(json!({
+    let pod = pod_with_defaults(json!({
         "metadata": {"name": "web"},
         "spec": {"containers": [{"name": "c", "image": "nginx"}]},
     }));
@@ -43,14 +43,14 @@ fn fills_in_a_minimal_pod() {
 fn negative_grace_periods_become_one_second() {
     let grace = |seconds: i64| {
         let spec = json!({"terminationGracePeriodSeconds": seconds, "containers": []});
-        filled(json!({"spec": spec}))["spec"]["terminationGracePeriodSeconds"].clone()
+        pod_with_defaults(json!({"spec": spec}))["spec"]["terminationGracePeriodSeconds"].clone()
     };
     assert_eq!((grace(-7), grace(0), grace(9)), (json!(1), json!(0), json!(9)));
 }
 
 #[test]
 fn parts_of_containers_are_completed() {
-    let pod = filled(json!({
+    let pod = pod_with_defaults(json!({
         "spec": {
             "hostNetwork": true,
             "serviceAccount": "robot",
@@ -90,7 +90,7 @@ fn parts_of_containers_are_completed() {
 
 #[test]
 fn volumes_are_completed() {
-    let pod = filled(json!({
+    let pod = pod_with_defaults(json!({
         "spec": {
             "containers": [],
             "volumes": [
@@ -123,7 +123,7 @@ fn volumes_are_completed() {
 }
 
 #[test]
-fn a_missing_default_is_no_other_template() {
+fn specs_that_differ_only_by_a_default_are_the_same() {
     let spec = |disk| {
         serde_json::from_value(json!({"volumes": [{"name": "v", "azureDisk": disk}]})).unwrap()
     };

@@ -25,13 +25,13 @@ pub(super) const POD: fn() -> Kind<Pod> = || Kind {
             "tolerations": [{"key": "k", "operator": "Exists"}],
         },
     }),
-    default: pod::default,
+    default: pod::set_defaults,
 };
 
 #[test]
 fn metadata() {
     let long = "x".repeat(300_000);
-    POD().creates(&[
+    POD().assert_create_cases(&[
         ("/metadata/name", json!(null), &["metadata.name: Required: name or generateName is"]),
         (
             "/metadata/name",
@@ -68,7 +68,7 @@ fn metadata() {
 }
 
 #[test]
-fn every_offence_is_named() {
+fn every_broken_rule_is_reported() {
     let changes = [
         ("/metadata/name", json!("-")),
         ("/spec/containers/0/name", json!(null)),
@@ -85,25 +85,26 @@ fn every_offence_is_named() {
         "spec.restartPolicy: NotSupported: supported values: \"Always\", \"Never\", \"OnFailure\"",
         "spec.volumes[0].name: Invalid",
     ];
-    POD().creates_with(&changes, &expected);
+    POD().assert_create_errors(&changes, &expected);
 }
 
 #[test]
 fn hostname_override_excludes_conflicting_fields() {
-    let named = ("/spec/hostnameOverride", json!("a.b"));
-    POD().creates_with(std::slice::from_ref(&named), &[]);
+    let hostname_override = ("/spec/hostnameOverride", json!("a.b"));
+    POD().assert_create_errors(std::slice::from_ref(&hostname_override), &[]);
     for field in ["setHostnameAsFQDN", "hostNetwork"] {
         let path = format!("/spec/{field}");
         let expected =
             format!("spec.hostnameOverride: Forbidden: may not be set when `{field}` is true");
-        POD().creates_with(&[named.clone(), (&path, json!(true))], &[&expected]);
-        POD().creates_with(&[named.clone(), (&path, json!(false))], &[]);
+        POD()
+            .assert_create_errors(&[hostname_override.clone(), (&path, json!(true))], &[&expected]);
+        POD().assert_create_errors(&[hostname_override.clone(), (&path, json!(false))], &[]);
     }
 }
 
 #[test]
 fn pod_fields() {
-    POD().creates(&[
+    POD().assert_create_cases(&[
         ("/spec/containers", json!([]), &["spec.containers: Required"]),
         ("/spec/dnsPolicy", json!("x"), &["spec.dnsPolicy: NotSupported"]),
         (
@@ -197,7 +198,7 @@ fn pod_fields() {
 
 #[test]
 fn container_fields() {
-    POD().creates(&[
+    POD().assert_create_cases(&[
         ("/spec/containers/-", json!({"name": "web", "image": "i"}), &["spec.containers[1].name: Duplicate"]),
         ("/spec/containers/0/name", json!("Web"), &["spec.containers[0].name: Invalid: a lowercase RFC 1123 label"]),
         ("/spec/containers/0/image", json!(" nginx"), &["spec.containers[0].image: Invalid: must not have leading"]),
@@ -330,22 +331,22 @@ fn container_fields() {
 
 #[test]
 fn volumes() {
-    let case = |volume| json!([{"name": "data", "emptyDir": {}}, volume]);
-    POD().creates(&[
-        ("/spec/volumes", case(json!({"name": "data", "emptyDir": {}})), &["spec.volumes[1].name: Duplicate"]),
+    let volumes_with = |volume| json!([{"name": "data", "emptyDir": {}}, volume]);
+    POD().assert_create_cases(&[
+        ("/spec/volumes", volumes_with(json!({"name": "data", "emptyDir": {}})), &["spec.volumes[1].name: Duplicate"]),
         (
             "/spec/volumes",
-            case(json!({"name": "b", "emptyDir": {}, "hostPath": {"path": "/x"}})),
+            volumes_with(json!({"name": "b", "emptyDir": {}, "hostPath": {"path": "/x"}})),
             &["spec.volumes[1].hostPath: Forbidden: may not specify more than 1 volume type"],
         ),
         (
             "/spec/volumes",
-            case(json!({"name": "b", "hostPath": {"path": "/a/../b", "type": "x"}})),
+            volumes_with(json!({"name": "b", "hostPath": {"path": "/a/../b", "type": "x"}})),
             &["spec.volumes[1].hostPath.path: Invalid: must not contain '..'", "spec.volumes[1].hostPath.type: NotSupported"],
         ),
         (
             "/spec/volumes",
-            case(json!({"name": "b", "secret": {"defaultMode": 512, "items": [{"key": "", "path": "/x"}]}})),
+            volumes_with(json!({"name": "b", "secret": {"defaultMode": 512, "items": [{"key": "", "path": "/x"}]}})),
             &[
                 "spec.volumes[1].secret.secretName: Required",
                 "spec.volumes[1].secret.defaultMode: Invalid: must be a number between 0 and 0777 (octal), both inclusive",
@@ -353,15 +354,15 @@ fn volumes() {
                 "spec.volumes[1].secret.items[0].path: Invalid: must be a relative path",
             ],
         ),
-        ("/spec/volumes", case(json!({"name": "b", "configMap": {}})), &["spec.volumes[1].configMap.name: Required"]),
+        ("/spec/volumes", volumes_with(json!({"name": "b", "configMap": {}})), &["spec.volumes[1].configMap.name: Required"]),
         (
             "/spec/volumes",
-            case(json!({"name": "b", "persistentVolumeClaim": {"claimName": ""}})),
+            volumes_with(json!({"name": "b", "persistentVolumeClaim": {"claimName": ""}})),
             &["spec.volumes[1].persistentVolumeClaim.claimName: Required"],
         ),
         (
             "/spec/volumes",
-            case(json!({"name": "b", "projected": {"sources": [
+            volumes_with(json!({"name": "b", "projected": {"sources": [
                 {"serviceAccountToken": {"path": "t", "expirationSeconds": 5}},
                 {"downwardAPI": {"items": [{"path": "t"}]}},
                 {"secret": {"name": "s", "items": [{"key": "k", "path": "t"}]}},
@@ -374,15 +375,15 @@ fn volumes() {
                 "spec.volumes[1].projected: Invalid: conflicting duplicate paths",
             ],
         ),
-        ("/spec/volumes", case(json!({"name": "b", "nfs": {"server": "", "path": "x"}})), &["spec.volumes[1].nfs.server: Required", "spec.volumes[1].nfs.path: Invalid: must be an absolute path"]),
-        ("/spec/volumes", case(json!({"name": "b"})), &[]),
+        ("/spec/volumes", volumes_with(json!({"name": "b", "nfs": {"server": "", "path": "x"}})), &["spec.volumes[1].nfs.server: Required", "spec.volumes[1].nfs.path: Invalid: must be an absolute path"]),
+        ("/spec/volumes", volumes_with(json!({"name": "b"})), &[]),
     ]);
 }
 
 #[test]
 fn qos_follows_requests_and_limits() {
     let class = |resources| {
-        let pod = POD().read(&[
+        let pod = POD().object_with_changes(&[
             ("/spec/containers/0/resources", resources),
             ("/spec/initContainers", json!([])),
         ]);

@@ -6,8 +6,8 @@ use crate::catalogue::Part;
 use crate::kinds::core::pod::tests::spec::POD;
 
 #[test]
-fn little_of_a_pod_may_change() {
-    POD().updates(
+fn only_a_few_pod_fields_may_change() {
+    POD().assert_update_cases(
         Part::Main,
         &[
             ("/spec/containers/0/image", json!("nginx:2"), &[
@@ -27,7 +27,7 @@ fn little_of_a_pod_may_change() {
             ("/metadata/annotations", json!({"kubernetes.io/config.mirror": "x"}), &["metadata.annotations[kubernetes.io/config.mirror]: Forbidden: may not add mirror pod annotation", "metadata.annotations[kubernetes.io/config.mirror]: Invalid"]),
         ],
     );
-    POD().updates_from(
+    POD().assert_update_cases_from(
         &[("/spec/activeDeadlineSeconds", json!(10))],
         Part::Main,
         &[
@@ -39,8 +39,8 @@ fn little_of_a_pod_may_change() {
 }
 
 #[test]
-fn scheduling_gates_are_only_lifted() {
-    POD().creates_with(
+fn scheduling_gates_can_only_be_removed() {
+    POD().assert_create_errors(
         &[
             ("/spec/schedulingGates", json!([{"name": "a"}, {"name": "a"}])),
             ("/spec/nodeName", json!("n")),
@@ -50,7 +50,7 @@ fn scheduling_gates_are_only_lifted() {
             "spec.nodeName: Forbidden: cannot be set until all schedulingGates have been cleared",
         ],
     );
-    POD().updates_from(
+    POD().assert_update_cases_from(
         &[("/spec/schedulingGates", json!([{"name": "a"}]))],
         Part::Main,
         &[
@@ -64,28 +64,28 @@ fn scheduling_gates_are_only_lifted() {
 #[test]
 fn node_affinity_of_gated_pods_can_only_narrow() {
     const TERMS: &str = "spec.affinity.nodeAffinity.requiredDuringSchedulingIgnoredDuringExecution.nodeSelectorTerms";
-    let is = |key: &str| json!({"key": key, "operator": "Exists"});
+    let label_exists = |key: &str| json!({"key": key, "operator": "Exists"});
     let affinity = |terms: Value| json!({"nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": terms}}});
     let gate = ("/spec/schedulingGates", json!([{"name": "a"}]));
-    let ssd = affinity(json!([{"matchExpressions": [is("ssd")]}]));
-    POD().updates_from(
+    let ssd = affinity(json!([{"matchExpressions": [label_exists("ssd")]}]));
+    POD().assert_update_cases_from(
         std::slice::from_ref(&gate),
         Part::Main,
         &[("/spec/affinity", ssd.clone(), &[])],
     );
-    POD().updates_from(
+    POD().assert_update_cases_from(
         &[gate, ("/spec/affinity", ssd), ("/spec/nodeSelector", json!({"disk": "ssd"}))],
         Part::Main,
         &[
-            ("/spec/affinity", affinity(json!([{"matchExpressions": [is("ssd"), is("gpu")]}])), &[]),
+            ("/spec/affinity", affinity(json!([{"matchExpressions": [label_exists("ssd"), label_exists("gpu")]}])), &[]),
             (
                 "/spec/affinity",
-                affinity(json!([{"matchExpressions": [is("gpu")]}])),
+                affinity(json!([{"matchExpressions": [label_exists("gpu")]}])),
                 &[&format!("{TERMS}[0]: Invalid: only additions are allowed")],
             ),
             (
                 "/spec/affinity",
-                affinity(json!([{"matchExpressions": [is("ssd")]}, {"matchExpressions": [is("gpu")]}])),
+                affinity(json!([{"matchExpressions": [label_exists("ssd")]}, {"matchExpressions": [label_exists("gpu")]}])),
                 &[&format!("{TERMS}: Invalid: no additions/deletions")],
             ),
             ("/spec/affinity", json!(null), &[&format!("{TERMS}: Invalid: no additions/deletions")]),
@@ -97,7 +97,7 @@ fn node_affinity_of_gated_pods_can_only_narrow() {
             ("/spec/nodeSelector", json!({"disk": "hdd"}), &["spec.nodeSelector: Invalid: only additions are allowed"]),
         ],
     );
-    POD().updates(
+    POD().assert_update_cases(
         Part::Main,
         &[(
             "/spec/affinity",
@@ -109,7 +109,7 @@ fn node_affinity_of_gated_pods_can_only_narrow() {
 
 #[test]
 fn subresources_change_their_part() {
-    POD().updates(
+    POD().assert_update_cases(
         Part::Other("ephemeralcontainers"),
         &[
             ("/spec/ephemeralContainers", json!([{"name": "debug", "image": "i", "targetContainerName": "web"}]), &[]),
@@ -124,7 +124,7 @@ fn subresources_change_their_part() {
             ),
         ],
     );
-    POD().updates_from(
+    POD().assert_update_cases_from(
         &[("/spec/ephemeralContainers", json!([{"name": "debug", "image": "i"}]))],
         Part::Other("ephemeralcontainers"),
         &[
@@ -132,7 +132,7 @@ fn subresources_change_their_part() {
             ("/spec/ephemeralContainers", json!([{"name": "debug", "image": "j"}]), &["spec.ephemeralContainers: Forbidden: existing ephemeral containers \"debug\" may not be changed"]),
         ],
     );
-    POD().updates(
+    POD().assert_update_cases(
         Part::Other("resize"),
         &[
             (
@@ -182,7 +182,7 @@ fn subresources_change_their_part() {
         ),
         (json!("Always"), &[]),
     ] {
-        POD().updates_from(
+        POD().assert_update_cases_from(
             &[("/spec/initContainers", init(policy))],
             Part::Other("resize"),
             &[("/spec/initContainers/0/resources/requests/cpu", json!("200m"), refused)],
@@ -192,7 +192,7 @@ fn subresources_change_their_part() {
 
 #[test]
 fn terminated_containers_stay_terminated() {
-    let ended = |code: i32| {
+    let terminated = |code: i32| {
         json!({"containerStatuses": [
             {"name": "web", "image": "i", "imageID": "", "ready": false, "restartCount": 0, "state": {"terminated": {"exitCode": code}}},
         ]})
@@ -209,8 +209,8 @@ fn terminated_containers_stay_terminated() {
         ("OnFailure", 1, &[]),
         ("OnFailure", 0, refused),
     ] {
-        POD().updates_from(
-            &[("/spec/restartPolicy", json!(policy)), ("/status", ended(code))],
+        POD().assert_update_cases_from(
+            &[("/spec/restartPolicy", json!(policy)), ("/status", terminated(code))],
             Part::Status,
             &[("/status", running.clone(), expected)],
         );
