@@ -1,8 +1,9 @@
-//! Hashes the sources of this crate, for the ETags of the OpenAPI documents.
+//! Build script that hashes the sources of this crate. The hash goes into the ETags of the OpenAPI
+//! documents.
 //!
-//! The documents depend only on code, types and the catalogue. Generating all of
-//! them just to hash their bytes would delay the first `kubectl apply` after each
-//! start by a second.
+//! The documents depend only on the code, the types and the catalogue, so a hash of the sources
+//! shows whether the documents have changed. Generating all documents just to hash their bytes
+//! would delay the first `kubectl apply` after each start by a second.
 
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::path::Path;
@@ -10,7 +11,7 @@ use std::path::Path;
 fn main() -> std::io::Result<()> {
     let mut hasher = DefaultHasher::new();
     hash_files_recursively(Path::new("src"), &mut hasher)?;
-    // The descriptions of the types come from a dependency.
+    // The descriptions of the API types come from a dependency, so hash the lock file too.
     let lock = Path::new("../Cargo.lock");
     if lock.exists() {
         hash_files_recursively(lock, &mut hasher)?;

@@ -1,5 +1,8 @@
-//! Settings of the cluster for its nodes: address ranges, DNS and masters. The leader publishes
-//! them in the ConfigMap `kube-public/skiff-cluster`, which nodes may read.
+//! The cluster-wide settings that every node needs: the address ranges, the DNS settings and the
+//! addresses of the masters.
+//!
+//! The leader publishes these settings in the ConfigMap `kube-public/skiff-cluster`, which nodes
+//! may read.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -7,24 +10,25 @@ use k8s_openapi::api::core::v1::ConfigMap;
 use serde::{Deserialize, Serialize};
 use skiff_ip::Cidrs;
 
-/// Namespace of the ConfigMap.
+/// The namespace of the ConfigMap that contains the cluster settings.
 pub const NAMESPACE: &str = "kube-public";
-/// Name of the ConfigMap, and of the role and role binding that allow nodes to read it.
+/// The name of the ConfigMap that contains the cluster settings. The Role and the RoleBinding that
+/// allow nodes to read the ConfigMap have the same name.
 pub const NAME: &str = "skiff-cluster";
-/// Key of the settings in the ConfigMap.
+/// The key under which the ConfigMap stores the cluster settings as JSON.
 pub const KEY: &str = "cluster.json";
 
 /// The settings that all machines of a cluster share.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ClusterSettings {
-    /// Addresses of pods.
+    /// The IP address ranges from which pods get their addresses.
     pub cluster_cidr: Cidrs,
-    /// Addresses of Services.
+    /// The IP address ranges from which Services get their cluster IPs.
     pub service_cidr: Cidrs,
-    /// Address of the cluster DNS.
+    /// The IP address of the cluster's DNS server.
     pub cluster_dns: IpAddr,
-    /// Domain of the names of Services.
+    /// The DNS domain in which the names of Services end, such as `cluster.local`.
     pub cluster_domain: String,
     /// Addresses of the masters.
     #[serde(default)]

@@ -1,7 +1,8 @@
-//! Status conditions of all kinds, typed or as JSON: finding, testing and setting them.
+//! Helpers that find, test and set the status conditions of objects. They work on typed conditions
+//! and on JSON.
 //!
-//! A list has at most one condition of each type. Its `lastTransitionTime` is the time of the
-//! last change of its `status`; a new reason or message does not move it.
+//! A list has at most one condition of each type. A condition's `lastTransitionTime` is the time at
+//! which its `status` last changed. A new reason or message does not change that time.
 
 use k8s_openapi::api::{apps, autoscaling, batch, certificates, core};
 use k8s_openapi::apimachinery::pkg::apis::meta;
@@ -9,26 +10,27 @@ use serde_json::Value;
 
 use crate::untyped::{Place as _, text};
 
-/// A condition of any kind.
+/// Read access to a status condition, for objects of any kind.
 pub trait Condition {
-    /// The aspect that it reports, such as `Ready`.
+    /// The type of the condition, such as `Ready`.
     fn type_(&self) -> &str;
-    /// `True`, `False` or `Unknown`.
+    /// The status of the condition: `True`, `False` or `Unknown`.
     fn status(&self) -> &str;
 }
 
-/// A condition that can be written.
+/// A status condition whose `lastTransitionTime` can be changed.
 pub trait Transition: Condition {
-    /// Takes the `lastTransitionTime` of `old`, if that has one.
+    /// Copies `lastTransitionTime` from the condition `old`. Does nothing if `old` has no such
+    /// time.
     fn keep_time(&mut self, old: &Self);
 }
 
-/// The condition of this type.
+/// Finds the condition with the given type in a list of conditions.
 pub fn find<'a, C: Condition>(all: impl IntoIterator<Item = &'a C>, type_: &str) -> Option<&'a C> {
     all.into_iter().find(|condition| condition.type_() == type_)
 }
 
-/// Whether the condition of this type has this status.
+/// Whether the list has a condition with the given type and the given status.
 pub fn has<'a, C: Condition + 'a>(
     all: impl IntoIterator<Item = &'a C>,
     type_: &str,
@@ -37,22 +39,24 @@ pub fn has<'a, C: Condition + 'a>(
     all.into_iter().any(|condition| condition.type_() == type_ && condition.status() == status)
 }
 
-/// Whether the condition of this type is true.
+/// Whether the list has a condition with the given type and the status `True`.
 pub fn is_true<'a, C: Condition + 'a>(all: impl IntoIterator<Item = &'a C>, type_: &str) -> bool {
     has(all, type_, "True")
 }
 
-/// The status of a condition that holds or not.
+/// Converts a `bool` into the status of a condition, `True` or `False`.
 pub fn status(holds: bool) -> &'static str {
     if holds { "True" } else { "False" }
 }
 
-/// The conditions of a status in JSON.
+/// Returns the list `conditions` of an object's `status` in JSON. The result is empty if the list
+/// is missing.
 pub fn of(status: &Value) -> &[Value] {
     status["conditions"].as_array().map_or(&[], Vec::as_slice)
 }
 
-/// The conditions of a status in JSON, to change them. Anything but a list becomes an empty one.
+/// Returns the list `conditions` of an object's `status` in JSON, so that the caller can change it.
+/// If the field is missing or is not a list, it first becomes an empty list.
 pub fn of_mut(status: &mut Value) -> &mut Vec<Value> {
     let all = status.place(&["conditions"]);
     if !all.is_array() {
@@ -61,8 +65,10 @@ pub fn of_mut(status: &mut Value) -> &mut Vec<Value> {
     all.as_array_mut().expect("it is a list by now")
 }
 
-/// `new`, with the transition time of its predecessor in `old` if the status is the same.
-/// The caller gives `new` the present time.
+/// Returns the condition `new` with the correct `lastTransitionTime`.
+///
+/// The caller must set the time in `new` to the current time. If `old` has a condition with the
+/// same type and status, nothing has changed, so the result gets the time of that old condition.
 pub fn keeping_time<C: Transition>(old: &[C], mut new: C) -> C {
     if let Some(old) = find(old, new.type_()).filter(|old| old.status() == new.status()) {
         new.keep_time(old);
@@ -70,7 +76,8 @@ pub fn keeping_time<C: Transition>(old: &[C], mut new: C) -> C {
     new
 }
 
-/// Sets a condition in the place of its predecessor, or else at the end; see [`keeping_time`].
+/// Replaces the condition that has the same type as `new`, or appends `new` if the list has no such
+/// condition. The transition time is kept if the status is unchanged; see [`keeping_time`].
 pub fn set<C: Transition>(all: &mut Vec<C>, new: C) {
     let new = keeping_time(all, new);
     match all.iter_mut().find(|old| old.type_() == new.type_()) {
@@ -79,14 +86,15 @@ pub fn set<C: Transition>(all: &mut Vec<C>, new: C) {
     }
 }
 
-/// [`set`] for the kinds whose newest condition comes last, as upstream writes them.
+/// Like [`set`], but always moves the condition to the end of the list. For some kinds, Kubernetes
+/// lists the newest condition last.
 pub fn set_last<C: Transition>(all: &mut Vec<C>, new: C) {
     let new = keeping_time(all, new);
     remove(all, new.type_());
     all.push(new);
 }
 
-/// Removes the condition of this type.
+/// Removes the condition with the given type from the list.
 pub fn remove<C: Condition>(all: &mut Vec<C>, type_: &str) {
     all.retain(|condition| condition.type_() != type_);
 }
@@ -105,7 +113,8 @@ macro_rules! typed {
 
         impl Transition for $condition {
             fn keep_time(&mut self, old: &Self) {
-                // The time is optional in all types but that of `meta`.
+                // The time is an `Option` in all condition types except `meta::v1::Condition`. The
+                // calls of `into` make this code work for both forms.
                 if let Some::<meta::v1::Time>(time) = old.last_transition_time.clone().into() {
                     self.last_transition_time = time.into();
                 }

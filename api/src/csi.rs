@@ -1,16 +1,19 @@
-//! Names of CSI volumes and their attachments. They are upstream's, since kubelets and
-//! drivers compute them too.
+//! Computes the names of CSI volumes and of their VolumeAttachments.
+//!
+//! The names must be the same as in Kubernetes, because kubelets and CSI drivers compute them too.
 
 use k8s_openapi::api::core::v1::{CSIPersistentVolumeSource, PersistentVolume};
 use k8s_openapi::api::storage::v1::CSIDriver;
 use sha2::{Digest, Sha256};
 
-/// Annotation of a node that leaves attaching to the controller.
+/// Annotation of a Node which says that the controller, not the node itself, attaches and detaches
+/// volumes.
 pub const CONTROLLER_ATTACHES: &str = "volumes.kubernetes.io/controller-managed-attach-detach";
 
 const UNIQUE_NAME_PREFIX: &str = "kubernetes.io/csi/";
 
-/// The driver and handle of a CSI volume.
+/// Returns the volume's `spec.csi`, which contains the driver and the volume handle. Returns `None`
+/// if the volume is not a CSI volume.
 pub fn source(volume: &PersistentVolume) -> Option<&CSIPersistentVolumeSource> {
     volume.spec.as_ref()?.csi.as_ref()
 }
@@ -20,7 +23,8 @@ pub fn unique_name(driver: &str, handle: &str) -> String {
     format!("{UNIQUE_NAME_PREFIX}{driver}^{handle}")
 }
 
-/// The driver and the handle in a [`unique_name`].
+/// Splits a [`unique_name`] into the driver's name and the volume handle. Returns `None` if the
+/// name has another form.
 pub fn split_unique_name(name: &str) -> Option<(&str, &str)> {
     name.strip_prefix(UNIQUE_NAME_PREFIX)?.split_once('^')
 }
@@ -31,7 +35,8 @@ pub fn attachment_name(driver: &str, handle: &str, node: &str) -> String {
     digest.iter().fold("csi-".to_owned(), |name, byte| format!("{name}{byte:02x}"))
 }
 
-/// Whether a driver's volumes need VolumeAttachments. Without a CSIDriver they do.
+/// Whether the volumes of a driver need VolumeAttachments. If the driver has no CSIDriver object,
+/// the result is `true`.
 pub fn requires_attach(driver: Option<&CSIDriver>) -> bool {
     driver.is_none_or(|driver| driver.spec.attach_required != Some(false))
 }

@@ -1,4 +1,8 @@
-//! Own host names and stub zones of the cluster DNS, in the ConfigMap `kube-system/skiff-dns`.
+//! Parses the user's settings for the cluster DNS, which are in the ConfigMap
+//! `kube-system/skiff-dns`.
+//!
+//! The key `hosts` defines additional host names. The key `stubZones` lists DNS zones whose queries
+//! are forwarded to particular name servers.
 //!
 //! ```yaml
 //! data:
@@ -12,22 +16,25 @@ use std::net::{IpAddr, SocketAddr};
 
 use crate::validation::names::dns1123_subdomain;
 
-/// Namespace of the ConfigMap.
+/// The namespace of the ConfigMap that contains the DNS settings.
 pub const NAMESPACE: &str = "kube-system";
-/// Name of the ConfigMap.
+/// The name of the ConfigMap that contains the DNS settings.
 pub const NAME: &str = "skiff-dns";
 
-/// The settings. Names are in lower case, without a final dot.
+/// The host names and stub zones that the user has configured. All domain names are in lower case
+/// and have no final dot.
 #[derive(Debug, Default, PartialEq)]
 #[non_exhaustive]
 pub struct Settings {
-    /// Names with their addresses, in the order of the text. A name may begin with `*.`.
+    /// The host names with their addresses, in the order in which the ConfigMap lists them. A name
+    /// that begins with `*.` is a wildcard.
     pub hosts: Vec<(String, IpAddr)>,
-    /// Zones with their name servers, likewise. The root zone is empty.
+    /// The stub zones with their name servers, in the order in which the ConfigMap lists them. The
+    /// name of the root zone is the empty string.
     pub stub_zones: Vec<(String, SocketAddr)>,
 }
 
-/// A mistake in the ConfigMap.
+/// An invalid line in the ConfigMap with the DNS settings.
 #[derive(Debug, thiserror::Error, PartialEq)]
 #[error("data.{key}, line {line}: {why}")]
 pub struct Mistake {
@@ -36,7 +43,7 @@ pub struct Mistake {
     why: LineError,
 }
 
-/// The mistake in a line.
+/// The reason why a line of the DNS settings is invalid.
 #[derive(Debug, PartialEq, thiserror::Error)]
 enum LineError {
     #[error("{0:?} is no IP address")]
@@ -54,7 +61,7 @@ enum LineError {
 }
 
 impl Settings {
-    /// Reads the ConfigMap's keys and values.
+    /// Parses the settings from the keys and values in the ConfigMap's `data`.
     pub fn read<'a>(data: impl IntoIterator<Item = (&'a str, &'a str)>) -> Result<Self, Mistake> {
         let mut settings = Self::default();
         for (key, text) in data {
@@ -68,7 +75,8 @@ impl Settings {
         Ok(settings)
     }
 
-    /// Adds the words of one line.
+    /// Adds the hosts or name servers of one line to the settings. `key` is the ConfigMap key that
+    /// contains the line.
     fn add_line(&mut self, key: &str, words: &[&str]) -> Result<(), LineError> {
         match (key, words) {
             (_, []) => {}
@@ -95,14 +103,18 @@ impl Settings {
         Ok(())
     }
 
-    /// The addresses of a name, or else those of a wildcard. That stands for one label, or else
-    /// it would capture every name to which a pod appends its search domain.
+    /// Returns the configured addresses of a host name. If the name itself is not listed, returns
+    /// the addresses of a matching wildcard.
+    ///
+    /// A wildcard stands for exactly one label. Otherwise it would match every name to which a pod
+    /// appends its search domain.
     pub fn addresses(&self, name: &str) -> Vec<IpAddr> {
         let wildcard = name_and_parent_zones(name).nth(1).map(|zone| format!("*.{zone}"));
         values_of_first_listed_name(&self.hosts, [name.to_owned()].into_iter().chain(wildcard))
     }
 
-    /// The name servers of the smallest stub zone that has a name.
+    /// Returns the name servers of the most specific stub zone that contains `name`. The result is
+    /// empty if no stub zone contains the name.
     pub fn servers(&self, name: &str) -> Vec<SocketAddr> {
         values_of_first_listed_name(
             &self.stub_zones,
@@ -111,7 +123,8 @@ impl Settings {
     }
 }
 
-/// The values of the first of `names` that `list` has.
+/// Finds the first of `names` that occurs in `list`, and returns all values that `list` has for
+/// this name.
 fn values_of_first_listed_name<T: Copy>(
     list: &[(String, T)],
     names: impl Iterator<Item = String>,
@@ -123,12 +136,14 @@ fn values_of_first_listed_name<T: Copy>(
     names.map(values_of).find(|values| !values.is_empty()).unwrap_or_default()
 }
 
-/// A name and the zones above it, up to the root.
+/// Yields the domain name and then each parent zone up to the root, such as `a.b`, `b` and the
+/// empty string.
 fn name_and_parent_zones(name: &str) -> impl Iterator<Item = &str> {
     std::iter::successors(Some(name), |name| Some(name.split_once('.')?.1)).chain([""])
 }
 
-/// Reads a domain name that may have the `prefix`. Hosts files often have underscores.
+/// Validates a domain name, and returns it in lower case without a final dot. The name may begin
+/// with `prefix`. Underscores are allowed, because hosts files often contain them.
 fn parse_domain_name(text: &str, prefix: &str) -> Result<String, LineError> {
     let name = text.trim_end_matches('.').to_ascii_lowercase();
     let labels = name.strip_prefix(prefix).unwrap_or(&name).replace('_', "x");

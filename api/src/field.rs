@@ -1,8 +1,8 @@
-//! Field paths and field errors, with which every validation rule is written.
+//! Field paths and field errors. Every validation rule uses them to report an invalid field.
 //!
-//! A [`Path`] is a chain of borrowed steps. It becomes text only when a rule is
-//! broken, so checking a valid object allocates nothing for it. [`Errors`]
-//! collects the [`FieldError`]s of one object.
+//! A [`Path`] is a chain of borrowed steps. It is converted to text only when a rule is broken, so
+//! the paths of a valid object need no allocation. [`Errors`] collects the [`FieldError`]s of one
+//! object.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -10,7 +10,7 @@ use std::fmt;
 use serde::Serialize;
 use serde_json::Value;
 
-/// Detail of every error about a field that may not change.
+/// The message of the validation error for a change to an immutable field.
 pub const IMMUTABLE: &str = "field is immutable";
 
 /// Path of a value in its object, such as `spec.containers[0].name`.
@@ -28,22 +28,24 @@ enum PathStep<'a> {
 }
 
 impl<'a> Path<'a> {
-    /// The path of a top-level field. Dots reach deeper: `spec.template`.
+    /// Returns the path of a top-level field. `field` may contain dots to refer to a nested field,
+    /// as in `spec.template`.
     pub const fn root(field: &'a str) -> Self {
         Path { parent: None, step: PathStep::Field(field) }
     }
 
-    /// The path of a field of this one. Dots reach deeper.
+    /// Returns this path, extended by a field name. `field` may contain dots to refer to a nested
+    /// field.
     pub const fn child(&'a self, field: &'a str) -> Path<'a> {
         Path { parent: Some(self), step: PathStep::Field(field) }
     }
 
-    /// The path of an element of a list.
+    /// Returns this path, extended by the index of a list element.
     pub const fn index(&'a self, index: usize) -> Path<'a> {
         Path { parent: Some(self), step: PathStep::Index(index) }
     }
 
-    /// The path of an entry of a map.
+    /// Returns this path, extended by the key of a map entry.
     pub const fn key(&'a self, key: &'a str) -> Path<'a> {
         Path { parent: Some(self), step: PathStep::Key(key) }
     }
@@ -63,46 +65,47 @@ impl fmt::Display for Path<'_> {
     }
 }
 
-/// One broken rule, as upstream's `field.Error`.
+/// A validation error in one field of an object. It corresponds to `field.Error` in Kubernetes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FieldError {
     /// Path of the field, such as `spec.containers[0].name`.
     pub field: String,
     /// Kind of the error.
     pub reason: FieldReason,
-    /// The offending value; `Null` where the message leaves it out.
+    /// The invalid value, or `Null` if the error message does not show the value.
     pub value: Value,
-    /// The message; upstream's text where scripts match it.
+    /// The error message. If scripts depend on the message, its text is the same as in Kubernetes.
     pub detail: String,
 }
 
-/// Kinds of field errors with the reasons that a `Status` cause carries.
+/// The kind of a field error. The API reports it as the `reason` of a cause in a `Status` object.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FieldReason {
-    /// `FieldValueRequired`
+    /// A required field is missing (`FieldValueRequired`).
     Required,
-    /// `FieldValueInvalid`
+    /// The value has the wrong format or is out of range (`FieldValueInvalid`).
     Invalid,
-    /// `FieldValueNotFound`
+    /// The value refers to something that does not exist (`FieldValueNotFound`).
     NotFound,
-    /// `FieldValueDuplicate`
+    /// The value must be unique, but occurs twice (`FieldValueDuplicate`).
     Duplicate,
-    /// `FieldValueNotSupported`
+    /// The value is not one of the supported values (`FieldValueNotSupported`).
     NotSupported,
-    /// `FieldValueForbidden`
+    /// The field must not be set or changed in this way (`FieldValueForbidden`).
     Forbidden,
-    /// `FieldValueTooLong`
+    /// The value is too long (`FieldValueTooLong`).
     TooLong,
-    /// `FieldValueTooMany`
+    /// The list has too many items (`FieldValueTooMany`).
     TooMany,
-    /// `FieldValueTypeInvalid`
+    /// The value has the wrong type (`FieldValueTypeInvalid`).
     TypeInvalid,
 }
 
-/// Returns the messages of the rules that a text breaks.
+/// A function that checks the format of a string. It returns one message for each rule that the
+/// string breaks.
 pub(crate) type Format = fn(&str) -> Vec<String>;
 
-/// Collects every broken rule of one object.
+/// Collects all validation errors of one object.
 #[derive(Debug, Default)]
 pub struct Errors {
     found: Vec<FieldError>,
@@ -111,20 +114,22 @@ pub struct Errors {
 }
 
 impl Errors {
-    /// No errors yet.
+    /// Creates an empty collector of errors.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// A collector that skips the rules in [`Errors::portability`].
+    /// Creates a collector that skips the rules that are passed to [`Errors::portability`].
     pub(crate) fn without_portability() -> Self {
         Self { skips_portability: true, ..Self::default() }
     }
 
-    /// Runs portability rules: Kubernetes has them, and Skiff can work without them.
+    /// Runs portability rules, unless this collector skips them. A portability rule is a validation
+    /// rule that Kubernetes has, but that Skiff does not need in order to work.
     ///
-    /// A stored template or a static pod may break them and must keep running. So every
-    /// new rule for pods, claims, ReplicaSets and Jobs belongs in here.
+    /// A stored template or a static pod may break such a rule, and its pods must still keep
+    /// running. So every new rule for pods, claims, ReplicaSets and Jobs must be run through this
+    /// function.
     pub(crate) fn portability(&mut self, rules: impl FnOnce(&mut Self)) {
         if !self.skips_portability {
             rules(self);
@@ -136,18 +141,20 @@ impl Errors {
         self.found
     }
 
-    /// Whether nothing has been found yet.
+    /// Whether no error has been recorded yet.
     pub fn is_empty(&self) -> bool {
         self.found.is_empty()
     }
 
-    /// Number of errors so far, to detect later ones.
+    /// The number of errors recorded so far. A caller can compare two counts to see whether a check
+    /// has added errors.
     pub fn len(&self) -> usize {
         self.found.len()
     }
 
     fn push(&mut self, path: &Path<'_>, reason: FieldReason, value: Value, detail: String) {
-        // Each error repeats its path, in which one key can be a megabyte long.
+        // Limit the total size of the errors. Each error contains a copy of its path, and a single
+        // map key in that path can be a megabyte long.
         const MAX_TEXT_BYTES: usize = 4 << 20;
         if self.text_bytes < MAX_TEXT_BYTES {
             let field = path.to_string();
@@ -156,59 +163,61 @@ impl Errors {
         }
     }
 
-    /// The field has to be there.
+    /// Records the error that a required field is missing.
     pub fn required(&mut self, path: &Path<'_>, detail: impl Into<String>) {
         self.push(path, FieldReason::Required, Value::Null, detail.into());
     }
 
-    /// Reports an empty text as a required field.
+    /// Records a "required" error if `text` is empty.
     pub(crate) fn non_empty(&mut self, text: &str, path: &Path<'_>) {
         if text.is_empty() {
             self.required(path, "");
         }
     }
 
-    /// The value breaks a rule of its format or range.
+    /// Records the error that a value has the wrong format or is out of range.
     pub fn invalid(&mut self, path: &Path<'_>, value: impl Into<Value>, detail: impl Into<String>) {
         self.push(path, FieldReason::Invalid, value.into(), detail.into());
     }
 
-    /// As [`Errors::invalid`], once for each message.
+    /// Records one [`Errors::invalid`] error for each of the messages.
     pub fn invalid_each(&mut self, path: &Path<'_>, value: &str, messages: Vec<String>) {
         for message in messages {
             self.invalid(path, value, message);
         }
     }
 
-    /// Checks a text against a format of [`crate::validation::names`].
+    /// Checks a string with one of the format rules in [`crate::validation::names`], and records an
+    /// error for each violation.
     pub(crate) fn format(&mut self, path: &Path<'_>, value: &str, rule: Format) {
         self.invalid_each(path, value, rule(value));
     }
 
-    /// As [`Errors::format`], for a field that may be empty.
+    /// Checks the format of a string like [`Errors::format`], but accepts an empty string.
     pub(crate) fn optional_format(&mut self, path: &Path<'_>, value: &str, rule: Format) {
         if !value.is_empty() {
             self.format(path, value, rule);
         }
     }
 
-    /// As [`Errors::format`], with an empty text reported as a required field.
+    /// Checks the format of a string like [`Errors::format`], but records a "required" error for an
+    /// empty string.
     pub(crate) fn required_format(&mut self, path: &Path<'_>, value: &str, rule: Format) {
         self.non_empty(value, path);
         self.optional_format(path, value, rule);
     }
 
-    /// The value names something that is not there.
+    /// Records the error that a value refers to something that does not exist.
     pub fn not_found(&mut self, path: &Path<'_>, value: impl Into<Value>) {
         self.push(path, FieldReason::NotFound, value.into(), String::new());
     }
 
-    /// The value occurs twice where it must be unique.
+    /// Records the error that a value occurs twice although it must be unique.
     pub fn duplicate(&mut self, path: &Path<'_>, value: impl Into<Value>) {
         self.push(path, FieldReason::Duplicate, value.into(), String::new());
     }
 
-    /// The value is none of the `supported` ones.
+    /// Records the error that a value is not one of the `supported` values.
     pub fn not_supported(&mut self, path: &Path<'_>, value: impl Into<Value>, supported: &[&str]) {
         let mut names: Vec<String> = supported.iter().map(|name| format!("{name:?}")).collect();
         names.sort();
@@ -216,38 +225,38 @@ impl Errors {
         self.push(path, FieldReason::NotSupported, value.into(), detail);
     }
 
-    /// The field may not be set, or not be changed so.
+    /// Records the error that a field must not be set, or must not be changed in this way.
     pub fn forbidden(&mut self, path: &Path<'_>, detail: impl Into<String>) {
         self.push(path, FieldReason::Forbidden, Value::Null, detail.into());
     }
 
-    /// The value has more than `max` bytes.
+    /// Records the error that a value is longer than `max` bytes.
     pub fn too_long(&mut self, path: &Path<'_>, max: usize) {
         let detail = format!("may not be more than {max} bytes");
         self.push(path, FieldReason::TooLong, Value::Null, detail);
     }
 
-    /// The list has `actual` elements, more than `max`.
+    /// Records the error that a list has `actual` items, although at most `max` are allowed.
     pub fn too_many(&mut self, path: &Path<'_>, actual: usize, max: usize) {
         let detail = format!("must have at most {max} items");
         self.push(path, FieldReason::TooMany, actual.into(), detail);
     }
 
-    /// Refuses a value of more than `max` bytes.
+    /// Records a "too long" error if `bytes` is greater than `max`.
     pub(crate) fn max_bytes(&mut self, path: &Path<'_>, bytes: usize, max: usize) {
         if bytes > max {
             self.too_long(path, max);
         }
     }
 
-    /// Refuses a list of more than `max` items.
+    /// Records a "too many" error if `items` is greater than `max`.
     pub(crate) fn max_items(&mut self, path: &Path<'_>, items: usize, max: usize) {
         if items > max {
             self.too_many(path, items, max);
         }
     }
 
-    /// Refuses a `value` that is set but none of `supported`.
+    /// Records an error if `value` is set and is not one of the `supported` values.
     pub fn one_of(&mut self, path: &Path<'_>, value: Option<&str>, supported: &[&str]) {
         if let Some(value) = value
             && !supported.contains(&value)
@@ -256,7 +265,7 @@ impl Errors {
         }
     }
 
-    /// Refuses a missing or empty `value`, and one that is none of `supported`.
+    /// Records an error if `value` is missing, is empty, or is not one of the `supported` values.
     pub fn required_one_of(&mut self, path: &Path<'_>, value: Option<&str>, supported: &[&str]) {
         match value {
             None | Some("") => self.required(path, ""),
@@ -264,7 +273,7 @@ impl Errors {
         }
     }
 
-    /// Refuses a number below zero.
+    /// Records an error if `value` is negative.
     pub fn non_negative(&mut self, path: &Path<'_>, value: impl Into<i64>) {
         let value = value.into();
         if value < 0 {
@@ -272,15 +281,15 @@ impl Errors {
         }
     }
 
-    /// Refuses those of the counts in the fields of `path` that are below zero;
-    /// a missing one is zero.
+    /// Records an error for each negative count. `fields` contains the name and the value of each
+    /// count below `path`. A missing count is treated as zero.
     pub fn counts(&mut self, path: &Path<'_>, fields: &[(&str, Option<i32>)]) {
         for (field, count) in fields {
             self.non_negative(&path.child(field), count.unwrap_or_default());
         }
     }
 
-    /// Refuses a number outside `min..=max`.
+    /// Records an error if `value` is outside the range `min..=max`.
     pub fn in_range(&mut self, path: &Path<'_>, value: impl Into<i64>, min: i64, max: i64) {
         let value = value.into();
         if !(min..=max).contains(&value) {
@@ -288,7 +297,7 @@ impl Errors {
         }
     }
 
-    /// Refuses a change.
+    /// Records the error that the field is immutable if `new` differs from `old`.
     pub fn immutable<T: Serialize + PartialEq>(&mut self, path: &Path<'_>, new: &T, old: &T) {
         if new != old {
             self.invalid(path, json(new), IMMUTABLE);
@@ -296,24 +305,25 @@ impl Errors {
     }
 }
 
-/// A typed value as the JSON that an error shows. Types of the Kubernetes API
-/// always have a JSON form; were one to fail, the error would show `null`.
+/// Converts a typed value to JSON, so that a field error can show it. The conversion always
+/// succeeds for the types of the Kubernetes API. If it ever fails, the result is `null`.
 pub fn json<T: Serialize + ?Sized>(value: &T) -> Value {
     skiff_codec::encode(value).unwrap_or(Value::Null)
 }
 
-/// The text of an optional string, empty when there is none: the API makes no
-/// difference between the two.
+/// Returns the content of an optional string, or `""` for `None`. The Kubernetes API treats a
+/// missing string like an empty string.
 pub fn text(value: &Option<String>) -> &str {
     value.as_deref().unwrap_or_default()
 }
 
-/// The elements of an optional list: a missing list is an empty one.
+/// Returns the elements of an optional list, or an empty slice for `None`.
 pub fn list<T>(value: &Option<Vec<T>>) -> &[T] {
     value.as_deref().unwrap_or_default()
 }
 
-/// A part of an object that may be missing, which says the same as an empty one.
+/// Returns an optional part of an object, or the part's default value for `None`. Use this where a
+/// missing part means the same as an empty part.
 pub fn or_default<T: Default + Clone>(part: &Option<T>) -> Cow<'_, T> {
     match part {
         Some(part) => Cow::Borrowed(part),
@@ -325,19 +335,20 @@ pub(crate) const SPEC: Path<'static> = Path::root("spec");
 
 pub(crate) const STATUS: Path<'static> = Path::root("status");
 
-/// Fills a missing value.
+/// Sets `field` to the default `value` if the field is `None`.
 pub(super) fn fill<T>(field: &mut Option<T>, value: T) {
     field.get_or_insert(value);
 }
 
-/// Fills a missing or empty text.
+/// Sets `field` to the default `value` if the field is `None` or an empty string.
 pub(super) fn fill_text(field: &mut Option<String>, value: &str) {
     if field.as_deref().is_none_or(str::is_empty) {
         *field = Some(value.to_owned());
     }
 }
 
-/// Fills a missing number, or a zero where zero means missing.
+/// Sets `field` to the default `value` if the field is `None` or zero. Use this for fields in which
+/// zero means "not set".
 pub(super) fn fill_nonzero(field: &mut Option<i32>, value: i32) {
     if field.is_none_or(|number| number == 0) {
         *field = Some(value);

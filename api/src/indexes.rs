@@ -1,12 +1,13 @@
-//! Sets of completion indexes in the format of a Job's status: `0,2-4`.
+//! Sets of completion indexes of an Indexed Job. A Job's status writes such a set as text, for
+//! example `0,2-4`.
 //!
-//! They are kept as ranges, so that their cost grows with the text and not with the
-//! numbers in it.
+//! A set is stored as a list of ranges. So its cost depends on the length of the text, and not on
+//! how large the numbers are.
 
 use std::fmt;
 
-/// Reads indexes below `end` strictly, as users may write them: sorted, and none twice.
-/// Returns their number.
+/// Validates a list of indexes that a user wrote, and returns the number of indexes in it. The
+/// indexes must be less than `end`, sorted and without duplicates.
 pub fn check(text: &str, end: i32) -> Result<i32, String> {
     let mut previous = None;
     let mut count = 0;
@@ -45,12 +46,14 @@ pub fn check(text: &str, end: i32) -> Result<i32, String> {
     Ok(count)
 }
 
-/// A set of indexes: sorted ranges, with a gap between each two.
+/// A set of a Job's completion indexes. It is stored as sorted, inclusive ranges that neither
+/// overlap nor touch.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Indexes(Vec<(i32, i32)>);
 
 impl Indexes {
-    /// Reads the indexes below `end`. Unreadable parts are left out.
+    /// Parses a text such as `0,2-4`. Malformed parts, and indexes that are not less than `end`,
+    /// are ignored.
     pub fn parse(text: &str, end: i32) -> Self {
         let parse_range = |part: &str| {
             let (first, last) = part.split_once('-').unwrap_or((part, part));
@@ -62,6 +65,7 @@ impl Indexes {
         Self::from_ranges(text.split(',').filter_map(parse_range).collect())
     }
 
+    /// Sorts inclusive ranges, and merges the ranges that overlap or touch.
     fn from_ranges(mut ranges: Vec<(i32, i32)>) -> Self {
         ranges.sort_unstable();
         let mut merged: Vec<(i32, i32)> = Vec::with_capacity(ranges.len());
@@ -74,34 +78,34 @@ impl Indexes {
         Self(merged)
     }
 
-    /// The set with more indexes.
+    /// Returns a copy of this set that also contains the indexes in `more`.
     pub fn with(&self, more: impl IntoIterator<Item = i32>) -> Self {
         let more = more.into_iter().map(|index| (index, index));
         Self::from_ranges(self.0.iter().copied().chain(more).collect())
     }
 
-    /// The indexes of either set.
+    /// Returns the indexes that are in this set, in `other`, or in both.
     pub fn union(&self, other: &Self) -> Self {
         Self::from_ranges(self.0.iter().chain(&other.0).copied().collect())
     }
 
-    /// Whether the set holds `index`.
+    /// Whether the set contains `index`.
     pub fn contains(&self, index: i32) -> bool {
         let after = self.0.partition_point(|(_, last)| *last < index);
         self.0.get(after).is_some_and(|(first, _)| *first <= index)
     }
 
-    /// Number of indexes.
+    /// Returns the number of indexes in the set.
     pub fn count(&self) -> i32 {
         count_indexes_in_ranges(&self.0)
     }
 
-    /// Number of indexes in both sets.
+    /// Returns the number of indexes that are both in this set and in `other`.
     pub fn count_shared(&self, other: &Self) -> i32 {
         count_indexes_in_ranges(&self.overlapping_ranges(other))
     }
 
-    /// The lowest index in both sets.
+    /// Returns the lowest index that is both in this set and in `other`, if there is any.
     pub fn first_shared(&self, other: &Self) -> Option<i32> {
         self.overlapping_ranges(other).first().map(|(first, _)| *first)
     }

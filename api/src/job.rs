@@ -1,8 +1,9 @@
-//! Questions that controllers ask about a Job.
+//! Helpers with which controllers find out whether a Job has finished, and how.
 
 use k8s_openapi::api::batch::v1::{Job, JobCondition, JobStatus};
 
-/// The condition that reports the end of a job with this status.
+/// Returns the true `Complete` or `Failed` condition in a Job's status. Returns `None` if the Job
+/// has not finished.
 pub fn end(status: &JobStatus) -> Option<&JobCondition> {
     let mut conditions = status.conditions.iter().flatten();
     conditions.find(|condition| {
@@ -10,7 +11,8 @@ pub fn end(status: &JobStatus) -> Option<&JobCondition> {
     })
 }
 
-/// The condition that reports how the job ended; `None` while it runs.
+/// Returns the Job's true `Complete` or `Failed` condition. Returns `None` if the Job has not
+/// finished.
 pub fn end_of(job: &Job) -> Option<&JobCondition> {
     end(job.status.as_ref()?)
 }

@@ -1,52 +1,54 @@
-//! The kubeconfig document: its three lists of named entries.
+//! Reads and edits the lists of clusters, users and contexts in a kubeconfig file.
 //!
-//! People edit these files, and other programs add fields to them. So the document stays
-//! untyped JSON, and whatever Skiff does not know survives a change.
+//! People edit these files, and other tools add fields to them. So the document is kept as untyped
+//! JSON, and fields that Skiff does not know are preserved when Skiff changes the file.
 
 use serde_json::{Value, json};
 
 use crate::untyped::{Place as _, items};
 
-/// A list of named entries.
+/// Identifies one of the three lists in a kubeconfig: clusters, users or contexts.
 #[derive(Debug, Clone, Copy)]
 pub struct List {
-    /// The list's field in the document, such as `clusters`.
+    /// The name of the top-level field that contains the list, such as `clusters`.
     pub name: &'static str,
-    /// The field of an entry that has its content, such as `cluster`.
+    /// The name of the field that contains each entry's settings, such as `cluster`.
     pub kind: &'static str,
 }
 
-/// Servers with their authorities.
+/// The kubeconfig's list of API servers, each with its certificate authority.
 pub const CLUSTERS: List = List { name: "clusters", kind: "cluster" };
-/// Credentials.
+/// The kubeconfig's list of users, each with its credentials.
 pub const USERS: List = List { name: "users", kind: "user" };
-/// Pairs of a cluster and a user.
+/// The kubeconfig's list of contexts. A context combines a cluster and a user.
 pub const CONTEXTS: List = List { name: "contexts", kind: "context" };
 
-/// A document without entries.
+/// Returns a kubeconfig document that has no clusters, users or contexts.
 pub fn empty() -> Value {
     json!({"apiVersion": "v1", "kind": "Config"})
 }
 
 impl List {
-    /// The entries, each with its `name` and its content.
+    /// Returns this list's entries in the kubeconfig `file`. Each entry has a `name` and a field
+    /// with its settings.
     pub fn entries(self, file: &Value) -> &[Value] {
         items(&file[self.name])
     }
 
-    /// The content of the first entry of this name.
+    /// Returns the settings of the first entry with the given name in this list of the kubeconfig.
     pub fn get<'a>(self, file: &'a Value, name: &str) -> Option<&'a Value> {
         self.entries(file).iter().find(|entry| entry["name"] == name).map(|entry| &entry[self.kind])
     }
 
-    /// The content that the current context names in this list.
+    /// Returns the settings of the cluster or user to which the kubeconfig's current context
+    /// refers.
     pub fn current(self, file: &Value) -> Option<&Value> {
         let context = CONTEXTS.get(file, file["current-context"].as_str()?)?;
         self.get(file, context[self.kind].as_str()?)
     }
 
-    /// The entries of this name, after adding one if there is none. `None` if the list is
-    /// malformed.
+    /// Returns all entries with the given name, and first adds an empty entry if there is none.
+    /// Returns `None` if the list in the kubeconfig is malformed.
     pub fn ensure<'a>(
         self,
         file: &'a mut Value,
@@ -64,7 +66,7 @@ impl List {
         Some(list.iter_mut().filter(move |entry| entry["name"] == name))
     }
 
-    /// Keeps the entries whose name passes a test.
+    /// Removes the entries for whose name `keeps` returns `false`.
     pub fn retain(self, file: &mut Value, keeps: impl Fn(&Value) -> bool) {
         if let Some(entries) = file.place(&[self.name]).as_array_mut() {
             entries.retain(|entry| keeps(&entry["name"]));

@@ -1,5 +1,7 @@
-//! Kubernetes API kinds as data and pure functions: defaults, validation,
-//! patches, selectors, tables, OpenAPI. No I/O, no HTTP, no clock.
+//! The kinds of the Kubernetes API, as data and pure functions.
+//!
+//! This crate contains defaults, validation, patches, selectors, the tables of `kubectl get` and
+//! the OpenAPI documents. It does no I/O, speaks no HTTP and reads no clock.
 
 #![cfg_attr(not(test), warn(clippy::arithmetic_side_effects))]
 

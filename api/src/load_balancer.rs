@@ -1,8 +1,9 @@
-//! Contract between the load balancer controller and the nodes.
+//! Names and helpers that the load balancer controller and the nodes share.
 //!
-//! The controller states in a condition of each Service where its address comes from.
-//! Nodes then announce the address of the pool, or reserve the Service's ports on their
-//! own addresses and list them in an annotation of their Node.
+//! The controller writes a condition into each `LoadBalancer` Service. The condition says where the
+//! Service's address comes from. If the address comes from the address pool, the nodes announce it.
+//! Otherwise the nodes reserve the Service's ports on their own addresses, and list these ports in
+//! an annotation of their Node.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -11,17 +12,19 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 
 use crate::conditions;
 
-/// Condition of a `LoadBalancer` Service that Skiff serves. It says where the address comes from,
-/// or why there is none.
+/// The type of a condition on each `LoadBalancer` Service that Skiff serves. The condition says
+/// where the Service's address comes from, or why the Service has no address.
 pub const CONDITION: &str = "skiff.dev/AddressAssigned";
-/// Reason of the condition for a Service that uses the pool.
+/// The reason in a Service's [`CONDITION`] if the Service gets its address from the address pool.
 pub const FROM_POOL: &str = "AddressPool";
-/// Reason of the condition for a Service that uses the nodes' addresses.
+/// The reason in a Service's [`CONDITION`] if the Service uses the addresses of the nodes.
 pub const FROM_NODES: &str = "NodeAddresses";
-/// Annotation of a Node: the addresses and ports that it reserves for `LoadBalancer` Services,
-/// separated by commas. An entry ends with `unavailable` if the reservation has failed.
+/// Annotation of a Node that lists the addresses and ports that the node reserves for
+/// `LoadBalancer` Services, separated by commas. An entry ends with `unavailable` if the
+/// reservation has failed.
 pub const RESERVED: &str = "skiff.dev/load-balancer-ports";
-/// Suffix of a frontend in that annotation which the node could not reserve.
+/// The suffix of an entry in the Node annotation [`RESERVED`] if the node could not reserve that
+/// address and port.
 pub const UNAVAILABLE: &str = " unavailable";
 
 const EXCLUDE_NODE_LABEL: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
@@ -29,7 +32,7 @@ const EXCLUDE_NODE_LABEL: &str = "node.kubernetes.io/exclude-from-external-load-
 /// Address, port and protocol at which clients reach a Service.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Frontend {
-    /// Address and port.
+    /// The IP address and port to which clients connect.
     pub socket: SocketAddr,
     /// `TCP`, `UDP` or `SCTP`.
     pub protocol: String,
@@ -41,7 +44,7 @@ impl std::fmt::Display for Frontend {
     }
 }
 
-/// The frontends that a Service needs on `address`.
+/// Returns one frontend on `address` for each port of the Service.
 pub fn frontends(service: &Service, address: IpAddr) -> Vec<Frontend> {
     let ports = service.spec.iter().flat_map(|spec| spec.ports.iter().flatten());
     let frontends = ports.filter_map(|port| {
@@ -56,14 +59,15 @@ pub fn condition(service: &Service) -> Option<&Condition> {
     conditions::find(service.status.as_ref()?.conditions.as_ref()?, CONDITION)
 }
 
-/// The addresses in the Service's status.
+/// Returns the load balancer IP addresses in the Service's `status.loadBalancer.ingress`.
 pub fn assigned(service: &Service) -> Vec<IpAddr> {
     let status = service.status.as_ref().and_then(|status| status.load_balancer.as_ref());
     let entries = status.into_iter().flat_map(|status| status.ingress.iter().flatten());
     entries.filter_map(|entry| entry.ip.as_ref()?.parse().ok()).collect()
 }
 
-/// The address in `spec.loadBalancerIP`.
+/// Returns the address that the Service requests in `spec.loadBalancerIP`, if that field contains a
+/// valid IP address.
 pub fn requested(service: &Service) -> Option<IpAddr> {
     service.spec.as_ref()?.load_balancer_ip.as_ref()?.parse().ok()
 }
@@ -91,14 +95,14 @@ pub fn is_excluded(node: &Node) -> bool {
     node.metadata.labels.as_ref().is_some_and(|labels| labels.contains_key(EXCLUDE_NODE_LABEL))
 }
 
-/// The node's InternalIPs.
+/// Returns the addresses of type `InternalIP` in the node's status.
 pub fn node_addresses(node: &Node) -> Vec<IpAddr> {
     let entries = node.status.iter().flat_map(|status| status.addresses.iter().flatten());
     let internal = entries.filter(|entry| entry.type_ == "InternalIP");
     internal.filter_map(|entry| entry.address.parse().ok()).collect()
 }
 
-/// The node's annotation [`RESERVED`]; empty without one.
+/// Returns the value of the node's annotation [`RESERVED`], or `""` if the annotation is missing.
 pub fn reserved(node: &Node) -> &str {
     node.metadata
         .annotations

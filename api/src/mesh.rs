@@ -8,42 +8,51 @@ pub const NAME: &str = "skiff-mesh";
 pub const NAMESPACE: &str = "kube-system";
 /// User name of the mesh's ServiceAccount.
 pub const USER: &str = "system:serviceaccount:kube-system:skiff-mesh";
-/// Controller name in the statuses of routes and policies.
+/// The controller name that the mesh writes into the status of routes and policies.
 pub const CONTROLLER: &str = "skiff.dev/mesh";
 /// Label of a namespace or pod that switches the mesh on with [`ENABLED`] or off with [`DISABLED`].
-/// A pod's own label wins.
+/// A pod's label takes precedence over the label of its namespace.
 pub const LABEL: &str = "skiff.dev/mesh";
 /// Value of [`LABEL`] that switches the mesh on.
 pub const ENABLED: &str = "enabled";
 /// Value of [`LABEL`] that switches the mesh off.
 pub const DISABLED: &str = "disabled";
-/// Condition of a pod, set by its agent. While it is true, the pod is in the mesh, and new TCP
-/// connections to it from other pods in the mesh use mutual TLS.
+/// The type of a pod condition that the agent sets. While the condition is true, the pod is a mesh
+/// member, and new TCP connections from other mesh members to the pod use mutual TLS.
 pub const CONDITION: &str = "skiff.dev/Mesh";
-/// Reason of the false [`CONDITION`] of a running pod that waits for its node's mesh process.
+/// The reason why a pod's mesh [`CONDITION`] is false: the pod is running, but is still waiting for
+/// the mesh proxy on its node.
 pub const JOINING: &str = "Joining";
-/// Reason of the false [`CONDITION`] of a pod that accepts mutual TLS for a little longer.
+/// The reason why a pod's mesh [`CONDITION`] is false: the pod is leaving the mesh, but still
+/// accepts mutual TLS for a short time.
 pub const LEAVING: &str = "Leaving";
-/// Condition of a TrafficPolicy. Its message is JSON with the last selector of each Service that
-/// the policy targets. The policy uses that selector if the Service is deleted or loses its own.
+/// The type of a TrafficPolicy condition whose message records, as JSON, the last known selector of
+/// each Service that the policy targets. The policy uses the recorded selector if the Service is
+/// deleted or no longer has a selector.
 pub const LAST_SELECTORS: &str = "skiff.dev/LastSelectors";
-/// Annotation of [`NAMESPACE`] while pods may be members. It makes the gateway look for them.
+/// Annotation that the namespace [`NAMESPACE`] has while the cluster may contain mesh members. The
+/// annotation tells the gateway to look for mesh members.
 pub const RUNNING: &str = "skiff.dev/mesh-running";
-/// SPIFFE id of the API server. It names no ServiceAccount, so no node can get it.
+/// The SPIFFE ID of the API server. This ID does not belong to any ServiceAccount, so no node can
+/// obtain it.
 pub const MASTER: &str = "spiffe://cluster.local/master";
-/// Trust domain of all identities.
+/// The SPIFFE trust domain of all identities in the mesh.
 pub const TRUST_DOMAIN: &str = "cluster.local";
-/// Port of the mesh's pods for metrics.
+/// The port on which the mesh proxies serve metrics.
 pub const METRICS_PORT: u16 = 10265;
-/// Port of the mesh's pods for statistics, taps and shared rate limits, behind mutual TLS.
+/// The port on which the mesh proxies serve statistics, taps and shared rate limits. The port
+/// requires mutual TLS.
 pub const ADMIN_PORT: u16 = 10264;
 
-/// Whether the values of [`LABEL`] on a pod and on its namespace ask for the mesh.
+/// Whether a pod's labels select it for the mesh. The arguments are the values of [`LABEL`] on the
+/// pod and on the pod's namespace.
 pub fn is_selected(of_pod: Option<&str>, of_namespace: Option<&str>) -> bool {
     of_pod != Some(DISABLED) && [of_pod, of_namespace].contains(&Some(ENABLED))
 }
 
-/// Whether a pod should be a member. It needs a network namespace and an account of its own.
+/// Whether the pod should be a mesh member. The labels must select the pod, the pod must not use
+/// the host's network, and it must have a ServiceAccount. `of_namespace` is the value of [`LABEL`]
+/// on the pod's namespace.
 pub fn is_wanted(pod: &Pod, of_namespace: Option<&str>) -> bool {
     let label = pod.metadata.labels.as_ref().and_then(|labels| labels.get(LABEL));
     let can_join = pod.spec.as_ref().is_some_and(|spec| {
@@ -53,7 +62,7 @@ pub fn is_wanted(pod: &Pod, of_namespace: Option<&str>) -> bool {
     can_join && is_selected(label.map(String::as_str), of_namespace)
 }
 
-/// Whether the agent reports a pod as a member.
+/// Whether the agent reports in the pod's status that the pod is a mesh member.
 pub fn is_member(pod: &Pod) -> bool {
     let mut conditions = pod.status.iter().flat_map(|status| status.conditions.iter().flatten());
     conditions.any(|condition| condition.type_ == CONDITION && condition.status == "True")

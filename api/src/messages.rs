@@ -1,70 +1,78 @@
-//! Wordings that one component writes into a message and the diagnosis reads.
+//! Phrases that components write into their messages, and that Skiff's diagnosis (such as
+//! `skiffctl trace`) searches for.
 //!
-//! A writer puts a phrase of this module into its message, and a reader searches for that phrase.
-//! A message that the reader takes apart has two functions, side by side. Older agents,
-//! kubelets and users' scripts have these wordings too, so they never change.
+//! The writer and the reader of a message use the same constant from this module. If the reader
+//! must extract values from a message, two functions stand side by side: one builds the message and
+//! the other parses it. Older agents, kubelets and users' scripts use these phrases too, so the
+//! phrases must never change.
 
 use std::fmt::Display;
 
-// Refusals of the API server.
+// Phrases in the errors with which the API server rejects a request.
 
-/// A ResourceQuota needs requests or limits that the pod lacks.
+/// Part of the error for a pod that lacks the requests or limits that a ResourceQuota requires.
 pub const MUST_SPECIFY: &str = "must specify";
-/// A ResourceQuota has no room.
+/// Part of the error for a request that would exceed a ResourceQuota.
 pub const EXCEEDED_QUOTA: &str = "exceeded quota";
-/// An amount is outside of a LimitRange.
+/// Part of the error for a resource amount that is outside the bounds of a LimitRange.
 pub const USAGE_PER: &str = "usage per";
-/// The ratio of limit to request is outside of a LimitRange.
+/// Part of the error for a ratio of limit to request that a LimitRange does not allow.
 pub const RATIO_PER: &str = "ratio per";
-/// The pod violates its namespace's security standard.
+/// Part of the error for a pod that violates the Pod Security Standard of its namespace.
 pub const POD_SECURITY: &str = "PodSecurity";
-/// The pod's PriorityClass is missing.
+/// Part of the error for a pod whose PriorityClass does not exist.
 pub const PRIORITY_CLASS: &str = "PriorityClass";
-/// The pod's RuntimeClass is missing or does not fit. Nodes write it too.
+/// Part of the error for a pod whose RuntimeClass is missing or unsuitable. Both the API server and
+/// the nodes write this phrase.
 pub const RUNTIME_CLASS: &str = "RuntimeClass";
-/// A webhook gave no answer.
+/// Part of the error for an admission webhook that did not respond.
 pub const WEBHOOK_FAILED: &str = "failed calling webhook";
-/// A webhook or an admission policy refuses the request.
+/// Part of the error for a request that a webhook or an admission policy rejects.
 pub const DENIED: &str = "denied";
-/// The object fails validation.
+/// Part of the error for an object that fails validation.
 pub const IS_INVALID: &str = "is invalid";
 
 const AT_MOST: &str = "must be less than or equal to";
 
-/// For a request above its own limit.
+/// Builds the validation error for a resource request that is greater than the limit of the same
+/// resource.
 pub(crate) fn above_limit(resource: impl Display, limit: impl Display) -> String {
     format!("{AT_MOST} {resource} limit of {limit}")
 }
 
-/// For a container's limit above the pod's.
+/// Builds the validation error for a container's limit that is greater than the pod's limit.
 pub(crate) fn above_pod_limit(limit: impl Display) -> String {
     format!("{AT_MOST} pod limits of {limit}")
 }
 
-/// Whether validation has found an amount above a limit.
+/// Whether `message` is a validation error about a resource amount that is greater than a limit.
 pub fn is_above_limit(message: &str) -> bool {
     message.contains(AT_MOST) && message.contains("limit")
 }
 
-// Missing objects and keys.
+// Phrases in messages about missing objects and missing keys.
 
-/// Follows the kind and the quoted name of a missing object.
+/// The end of the message about a missing object, as in `secret "tls" not found`.
 pub const NOT_FOUND: &str = "not found";
-/// A variable refers to a missing key.
+/// Part of the message about an environment variable that refers to a missing key of a ConfigMap or
+/// Secret.
 pub const NO_KEY_FOR_VARIABLE: &str = "couldn't find key";
-/// A volume refers to a missing key.
+/// Part of the message about a volume that refers to a missing key of a ConfigMap or Secret.
 pub const NO_KEY_FOR_VOLUME: &str = "references non-existent";
-/// Follows an [`object`] that lacks a key which the gateway needs.
+/// Part of the gateway's message about an [`object`] that lacks a required key. The phrase comes
+/// after the object's name.
 pub const HAS_NO_KEY: &str = "has no key";
-/// Follows a missing [`object`], or the missing path of a volume.
+/// Part of the message about a missing [`object`] or a missing path of a volume. The phrase comes
+/// after the name or path.
 pub const DOES_NOT_EXIST: &str = "does not exist";
 
-/// For a missing object: `configmap "settings" not found`.
+/// Builds the message about a missing object, such as `configmap "settings" not found`.
 pub fn not_found(kind: &str, name: &str) -> String {
     format!("{kind} \"{name}\" {NOT_FOUND}")
 }
 
-/// Reads [`not_found`]: the text that ends with the kind, and the name.
+/// Parses a message that contains the text of [`not_found`]. Returns the text before the object's
+/// name, which ends with the kind, and the name.
 pub fn missing_in(message: &str) -> Option<(&str, &str)> {
     message.split_once(&format!("\" {NOT_FOUND}"))?.0.rsplit_once(" \"")
 }
@@ -76,12 +84,13 @@ pub fn lacks_configuration(message: &str) -> bool {
     lacks_object || message.contains(NO_KEY_FOR_VARIABLE) || message.contains(NO_KEY_FOR_VOLUME)
 }
 
-/// An object in the gateway's messages: `Secret shop/tls`.
+/// Formats the name of an object for the gateway's messages, as in `Secret shop/tls`.
 pub fn object(kind: &str, namespace: &str, name: &str) -> String {
     format!("{kind} {namespace}/{name}")
 }
 
-/// Reads kind, namespace and name of all that looks like an [`object`].
+/// Finds each part of `message` that has the format of [`object`], and returns its kind, namespace
+/// and name.
 pub fn objects_in(message: &str) -> impl Iterator<Item = (&str, &str, &str)> {
     let words = message.split([' ', ';', ':', ',']);
     words.clone().zip(words.skip(1)).filter_map(|(kind, path)| {
@@ -89,28 +98,32 @@ pub fn objects_in(message: &str) -> impl Iterator<Item = (&str, &str, &str)> {
     })
 }
 
-// Scheduling.
+// Phrases in the scheduler's messages.
 
-/// Precedes a resource that nodes lack.
+/// The word before the name of a resource that nodes do not have enough of, as in
+/// `Insufficient cpu`.
 pub const INSUFFICIENT: &str = "Insufficient";
-/// Separates the nodes' refusals from the result of preemption.
+/// In the message about an unschedulable pod, this phrase separates the reasons why nodes were
+/// rejected from the result of preemption.
 pub const PREEMPTION: &str = " preemption:";
-/// The pod waits for another scheduler.
+/// Part of the message about a pod that is waiting for another scheduler.
 pub const SCHEDULER_NAME_FIELD: &str = "schedulerName";
-/// Precedes the name of a claim that keeps the pod from every node.
+/// The word before the name of a PersistentVolumeClaim that prevents a pod from being scheduled on
+/// any node.
 pub const BLOCKING_CLAIM: &str = "Claim ";
 
-// Images and the start of containers.
+// Phrases in messages about pulling images and starting containers.
 
-/// The image needed no pull.
+/// Part of the message about an image that was not pulled, because the node already has it.
 pub const ALREADY_PRESENT: &str = "already present";
-/// The pull has failed, but the node's own image would do with this setting.
+/// Part of the message about a failed pull. The message suggests this setting if the node already
+/// has a copy of the image.
 pub const IF_NOT_PRESENT: &str = "imagePullPolicy: IfNotPresent";
-/// The image's user does not fit `runAsNonRoot`.
+/// Part of the message about an image whose user violates `runAsNonRoot`.
 pub const RUN_AS_NON_ROOT: &str = "runAsNonRoot";
-/// The container's `runAsUser` does not fit `runAsNonRoot`.
+/// Part of the message about a container whose `runAsUser` violates `runAsNonRoot`.
 pub const NON_ROOT: &str = "non-root";
-/// Neither the container nor its image has a command.
+/// Part of the message that neither the container nor its image specifies a command.
 pub const NO_COMMAND: &str = "no command specified";
 
 /// The beginning of the message about a failed pull.
@@ -118,100 +131,103 @@ pub fn pull_failed(image: &str) -> String {
     format!("Failed to pull image \"{image}\"")
 }
 
-/// For a finished pull. `fallback` is the node whose image stands in for the registry's.
+/// Builds the message about a successful image pull. If a node's copy of the image was used instead
+/// of the registry's image, `fallback` describes that node.
 pub fn pulled(image: &str, fallback: Option<&str>, millis: u128, bytes: i64) -> String {
     let from = fallback.map(|node| format!(" from {node}")).unwrap_or_default();
     format!("Successfully pulled image \"{image}\"{from} in {millis}ms. Image size: {bytes} bytes.")
 }
 
-/// Whether [`pulled`] names a fallback.
+/// Whether a message from [`pulled`] says that the image came from a node instead of the registry.
 pub fn is_fallback(message: &str) -> bool {
     message.contains("\" from ")
 }
 
-// Probes.
+// Phrases in messages about probes.
 
-/// Begins the result of a startup probe.
+/// The first word of a message about the result of a startup probe.
 pub const STARTUP: &str = "Startup";
-/// Begins the result of a readiness probe.
+/// The first word of a message about the result of a readiness probe.
 pub const READINESS: &str = "Readiness";
-/// Begins the result of a liveness probe.
+/// The first word of a message about the result of a liveness probe.
 pub const LIVENESS: &str = "Liveness";
-/// A probe's command has outlasted its time.
+/// Part of the message about an exec probe whose command did not finish in time.
 pub const COMMAND_TIMED_OUT: &str = "command timed out";
-/// A TCP or gRPC probe got no answer in time.
+/// Part of the message about a TCP or gRPC probe that got no response in time.
 pub const TIMEOUT: &str = "timeout";
-/// An HTTP probe got no answer in time.
+/// Part of the message about an HTTP probe that got no response in time.
 pub const DEADLINE: &str = "deadline";
 
-/// The beginning of the message about a container that is stopped for this probe.
+/// Builds the beginning of the message about a container that is stopped because it failed a probe.
 pub fn stopped_for_probe(container: &str, probe: &str) -> String {
     format!("Container {container} failed {} probe", probe.to_lowercase())
 }
 
-/// For an HTTP probe that got an error.
+/// Builds the message about an HTTP probe that received an error status.
 pub fn http_probe_failed(status: impl Display) -> String {
     format!("HTTP probe failed with statuscode: {status}")
 }
 
-/// Reads the status of [`http_probe_failed`].
+/// Extracts the HTTP status code from a message that [`http_probe_failed`] has built.
 pub fn http_status_in(message: &str) -> Option<u16> {
     message.split_once("statuscode: ")?.1.get(..3)?.parse().ok()
 }
 
-// Volumes and evictions.
+// Phrases in messages about volumes and evictions.
 
-/// The volume is attached to another node.
+/// Part of the message about a volume that is already attached to another node.
 pub const MULTI_ATTACH: &str = "Multi-Attach";
-/// The node cannot provide this kind of volume.
+/// Part of the message about a kind of volume that the node cannot provide.
 pub const UNSUPPORTED_VOLUME: &str = "not supported on this node";
-/// A path of the node is not of the volume's type.
+/// Part of the message about a `hostPath` volume whose path does not have the required type.
 pub const HOST_PATH: &str = "hostPath";
-/// The failure is that of a CSI driver.
+/// Part of the message about a volume failure that a CSI driver caused.
 pub const DRIVER: &str = "driver";
-/// Precedes a plug-in's own error.
+/// The phrase that comes before an error text from a plug-in, such as a CSI driver.
 pub const RPC_ERROR: &str = "rpc error";
-/// The pod was evicted for the size of a volume.
+/// Part of the message about a pod that was evicted because an `emptyDir` volume grew too large.
 pub const EMPTY_DIR: &str = "EmptyDir";
-/// A volume or a pod uses more disk than its limit.
+/// Part of the message about a volume or a pod that uses more disk space than its limit allows.
 pub const EXCEEDS_THE: &str = "exceeds the";
-/// A container uses more disk than its limit.
+/// Part of the message about a container that uses more disk space than its limit allows.
 pub const EXCEEDED_ITS: &str = "exceeded its";
 
-/// Whether a pod was evicted for a disk limit of its own.
+/// Whether an eviction message says that the pod, or one of its containers or volumes, exceeded its
+/// disk limit.
 pub fn is_over_disk_limit(message: &str) -> bool {
     message.contains(EXCEEDS_THE) || message.contains(EXCEEDED_ITS)
 }
 
-/// A volume in a message. It comes before any other quotation.
+/// Formats the name of a volume for a message. This must be the first quoted text in the message,
+/// because [`volume_in`] takes the first quoted text as the name.
 pub fn for_volume(name: &str) -> String {
     format!("for volume \"{name}\"")
 }
 
-/// Reads the name of [`for_volume`].
+/// Extracts the volume's name from a message that contains the text of [`for_volume`].
 pub fn volume_in(message: &str) -> Option<&str> {
     message.split('"').nth(1)
 }
 
-/// For an operation on a volume that has failed.
+/// Builds the message about a failed operation on a volume, such as a mount.
 pub fn volume_failed(operation: &str, name: &str, cause: &str) -> String {
     format!("{operation} failed {} : {cause}", for_volume(name))
 }
 
-/// Reads the cause of [`volume_failed`].
+/// Extracts the cause of the failure from a message that [`volume_failed`] has built.
 pub fn volume_cause_in(message: &str) -> Option<&str> {
     Some(message.split_once("\" : ")?.1)
 }
 
-// The gateway's ports.
+// Phrases in messages about the gateway's ports.
 
-/// The beginning of the message about a port that these nodes lack.
+/// Builds the beginning of the message about a port that the gateway cannot use on the given nodes.
 pub fn port_unavailable(port: u16, nodes: &[impl AsRef<str>]) -> String {
     let nodes = Vec::from_iter(nodes.iter().map(AsRef::as_ref)).join(", ");
     format!("port {port} of {nodes:.200} is not available")
 }
 
-/// Reads the nodes of [`port_unavailable`].
+/// Extracts the node names from a message that [`port_unavailable`] has built.
 pub fn nodes_without_port(message: &str) -> impl Iterator<Item = &str> {
     let port_and_nodes =
         message.split_once(" is not available").and_then(|parts| parts.0.split_once(" of "));

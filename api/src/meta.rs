@@ -26,42 +26,44 @@ pub fn split_api_version(api_version: &str) -> (&str, &str) {
     api_version.split_once('/').unwrap_or(("", api_version))
 }
 
-/// A text field of `metadata`; empty where there is none.
+/// Returns a string field of the object's `metadata`, or `""` if the field is missing.
 pub fn text<'a>(object: &'a Value, field: &str) -> &'a str {
     crate::untyped::text(&object["metadata"][field])
 }
 
-/// `metadata.name`.
+/// Returns the object's `metadata.name`, or `""` if it is missing.
 pub fn name(object: &Value) -> &str {
     text(object, "name")
 }
 
-/// `metadata.namespace`; empty for a cluster-scoped object.
+/// Returns the object's `metadata.namespace`, or `""` for a cluster-scoped object.
 pub fn namespace(object: &Value) -> &str {
     text(object, "namespace")
 }
 
-/// `metadata.uid`.
+/// Returns the object's `metadata.uid`, or `""` if it is missing.
 pub fn uid(object: &Value) -> &str {
     text(object, "uid")
 }
 
-/// `metadata.resourceVersion`.
+/// Returns the object's `metadata.resourceVersion`, or `""` if it is missing.
 pub fn resource_version(object: &Value) -> &str {
     text(object, "resourceVersion")
 }
 
-/// A label's value.
+/// Returns the value of the object's label `key`, or `None` if the object has no such label.
 pub fn label<'a>(object: &'a Value, key: &str) -> Option<&'a str> {
     object.get("metadata")?.get("labels")?.get(key)?.as_str()
 }
 
-/// An annotation's value.
+/// Returns the value of the object's annotation `key`, or `None` if the object has no such
+/// annotation.
 pub fn annotation<'a>(object: &'a Value, key: &str) -> Option<&'a str> {
     object.get("metadata")?.get("annotations")?.get(key)?.as_str()
 }
 
-/// `metadata` of an object, created if missing.
+/// Returns the object's `metadata` for writing. If `metadata` is missing or is not a JSON object,
+/// it first becomes an empty object.
 pub fn metadata_mut(object: &mut Map<String, Value>) -> &mut Map<String, Value> {
     let metadata = object.entry("metadata").or_insert_with(|| json!({}));
     if !metadata.is_object() {
@@ -73,12 +75,12 @@ pub fn metadata_mut(object: &mut Map<String, Value>) -> &mut Map<String, Value> 
     }
 }
 
-/// Whether deletion has begun.
+/// Whether the object is terminating, which means that it has a `deletionTimestamp`.
 pub fn is_deleting(object: &Value) -> bool {
     !object["metadata"]["deletionTimestamp"].is_null()
 }
 
-/// `metadata.finalizers`.
+/// Returns the names in the object's `metadata.finalizers`.
 pub fn finalizers(object: &Value) -> impl Iterator<Item = &str> {
     crate::untyped::items(&object["metadata"]["finalizers"]).iter().filter_map(Value::as_str)
 }
@@ -88,17 +90,18 @@ pub fn controller_of(owners: &[OwnerReference]) -> Option<&OwnerReference> {
     owners.iter().find(|owner| owner.controller == Some(true))
 }
 
-/// Formats a time as metadata does: RFC 3339, UTC, whole seconds.
+/// Formats a time like the timestamps in `metadata`: RFC 3339 in UTC, with whole seconds.
 pub fn rfc3339(time: jiff::Timestamp) -> String {
     time.strftime("%Y-%m-%dT%H:%M:%SZ").to_string()
 }
 
-/// Formats a time with microseconds, as leases and events do.
+/// Formats a time as RFC 3339 with microseconds, which is the format in Leases and Events.
 pub fn rfc3339_micro(time: jiff::Timestamp) -> String {
     time.strftime("%Y-%m-%dT%H:%M:%S%.6fZ").to_string()
 }
 
-/// Reads a time of either form; `None` for anything else.
+/// Parses an RFC 3339 time, with or without a fraction of a second. Returns `None` if the text is
+/// not a valid time.
 pub fn parse_time(text: &str) -> Option<jiff::Timestamp> {
     text.parse().ok()
 }

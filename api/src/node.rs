@@ -1,23 +1,24 @@
-//! Questions that controllers, the scheduler and the agent ask about a Node.
+//! Helpers with which controllers, the scheduler and the agent read the state of a Node.
 
 use k8s_openapi::api::core::v1::{Node, NodeCondition, Taint};
 
 use crate::conditions;
 
-/// Label of hollow nodes, which report their pods as running but run nothing.
+/// Label of hollow nodes. A hollow node is a simulated node that reports its pods as running, but
+/// runs nothing.
 pub const HOLLOW: &str = "skiff.dev/hollow";
 
-/// Whether the node is a hollow one.
+/// Whether the node is a hollow node, which only pretends to run its pods.
 pub fn is_hollow(node: &Node) -> bool {
     node.metadata.labels.as_ref().is_some_and(|labels| labels.contains_key(HOLLOW))
 }
 
-/// The node's condition of this type.
+/// Returns the node's condition with the given type, such as `Ready`.
 pub fn condition<'a>(node: &'a Node, type_: &str) -> Option<&'a NodeCondition> {
     conditions::find(node.status.as_ref()?.conditions.as_ref()?, type_)
 }
 
-/// Whether the node reports that it takes pods.
+/// Whether the node's `Ready` condition is `True`.
 pub fn is_ready(node: &Node) -> bool {
     condition(node, "Ready").is_some_and(|ready| ready.status == "True")
 }
@@ -27,7 +28,9 @@ pub fn taints(node: &Node) -> &[Taint] {
     node.spec.as_ref().and_then(|spec| spec.taints.as_deref()).unwrap_or_default()
 }
 
-/// Whether the node is cordoned and has a `NoExecute` taint, as after a theft. It can undo neither.
+/// Whether the node is cordoned and has a `NoExecute` taint. An administrator isolates a node in
+/// this way, for example if the machine was stolen. The node itself cannot remove the cordon or the
+/// taint.
 pub fn is_quarantined(node: &Node) -> bool {
     node.spec.as_ref().is_some_and(|spec| spec.unschedulable == Some(true))
         && taints(node).iter().any(|taint| taint.effect == "NoExecute")

@@ -1,10 +1,10 @@
-//! Node selectors, node affinity, taints and tolerations, and host port
-//! conflicts.
+//! The rules that decide whether a pod may run on a node: node selectors, node affinity, taints and
+//! tolerations, and host port conflicts.
 //!
-//! Used by the scheduler, node admission, the DaemonSet controller, taint
-//! eviction and the node affinity of volumes.
+//! These rules are used by the scheduler, by a node when it admits a pod, by the DaemonSet
+//! controller, by taint-based eviction, and for the node affinity of volumes.
 //!
-//! Rules: Kubernetes documentation, "Assigning Pods to Nodes" and "Taints and
+//! The Kubernetes documentation describes the rules in "Assigning Pods to Nodes" and "Taints and
 //! Tolerations".
 
 use std::collections::BTreeMap;
@@ -16,15 +16,15 @@ use k8s_openapi::api::core::v1::{
 use crate::field::text;
 use crate::gateway;
 
-/// The one field of a node that a selector may name.
+/// The only field of a Node that `matchFields` in a node selector may refer to.
 pub const NODE_NAME_FIELD: &str = "metadata.name";
 
 /// The parts of a node that selectors match.
 #[derive(Clone, Copy)]
 pub struct NodeView<'a> {
-    /// Its name.
+    /// The node's name.
     pub name: &'a str,
-    /// Its labels.
+    /// The node's labels.
     pub labels: &'a BTreeMap<String, String>,
 }
 
@@ -36,12 +36,13 @@ impl NodeView<'_> {
         selected && required_node_affinity(pod).is_none_or(|required| self.matches(required))
     }
 
-    /// Whether any term of the selector matches: they are alternatives.
+    /// Whether the node matches at least one term of the selector.
     pub fn matches(self, selector: &NodeSelector) -> bool {
         selector.node_selector_terms.iter().any(|term| self.matches_term(term))
     }
 
-    /// Whether all requirements of the term hold; an empty term matches nothing.
+    /// Whether the node meets all requirements of the term. A term without requirements matches no
+    /// node.
     pub fn matches_term(self, term: &NodeSelectorTerm) -> bool {
         let expressions = term.match_expressions.as_deref().unwrap_or_default();
         let fields = term.match_fields.as_deref().unwrap_or_default();
@@ -74,12 +75,13 @@ fn meets_requirement(wanted: &NodeSelectorRequirement, value: Option<&str>) -> b
         "DoesNotExist" => value.is_none(),
         "Gt" => number_and_bound().is_some_and(|(number, bound)| number > bound),
         "Lt" => number_and_bound().is_some_and(|(number, bound)| number < bound),
-        // Validation accepts no other operator; an unknown one matches nothing.
+        // Validation rejects all other operators. An unknown operator matches no node.
         _ => false,
     }
 }
 
-/// The first taint whose effect `counts` and that no toleration covers.
+/// Returns the first taint that none of the tolerations matches. A taint is considered only if
+/// `counts` returns `true` for its effect.
 pub fn untolerated<'a>(
     tolerations: &[Toleration],
     taints: &'a [Taint],
@@ -108,7 +110,7 @@ pub fn tolerates(toleration: &Toleration, taint: &Taint) -> bool {
         None | Some("" | "Equal") => {
             !key.is_empty() && text(&toleration.value) == text(&taint.value)
         }
-        // Validation accepts no other operator; an unknown one tolerates nothing.
+        // Validation rejects all other operators. An unknown operator tolerates no taint.
         Some(_) => false,
     }
 }
@@ -122,13 +124,14 @@ impl<'a> HostPorts<'a> {
         Self(host_ports(spec))
     }
 
-    /// Whether it requests none.
+    /// Whether the pod requests no host ports.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// Whether the other pod requests one of them too: the same number and
-    /// protocol on the same address, or on all addresses for either.
+    /// Whether the pod `other` requests a host port that conflicts with one of these host ports.
+    /// Two ports conflict if they have the same number and protocol, and either they use the same
+    /// address or one of them listens on all addresses.
     pub fn clash_with(&self, other: &PodSpec) -> bool {
         let is_wildcard = |ip: &str| matches!(ip, "" | "0.0.0.0" | "::");
         let conflicts = |&(other_number, other_protocol, other_ip): &(i32, &str, &str)| {
@@ -141,7 +144,8 @@ impl<'a> HostPorts<'a> {
     }
 }
 
-/// Host ports as (port, protocol, address) of main containers and sidecars.
+/// Returns the host ports of the pod's main containers and sidecars, each as (port, protocol, IP
+/// address).
 fn host_ports(spec: &PodSpec) -> Vec<(i32, &str, &str)> {
     let sidecars = (spec.init_containers.iter().flatten())
         .filter(|container| container.restart_policy.as_deref() == Some("Always"));
@@ -154,9 +158,12 @@ fn host_ports(spec: &PodSpec) -> Vec<(i32, &str, &str)> {
         .collect()
 }
 
-/// The container's name, if this is a pod of Skiff's gateway or mesh. In an update such a pod
-/// starts beside its predecessor and takes its work over. With equal requests the two share
-/// their room, so that the overlap preempts nobody.
+/// Returns the name of the pod's first container if the pod belongs to Skiff's gateway or mesh, and
+/// `None` otherwise.
+///
+/// During an update, such a pod starts while the old pod is still running, and takes over the old
+/// pod's work. If both pods have equal resource requests, they share one reservation on the node,
+/// so that the overlap does not preempt other pods.
 pub fn built_in_daemon<'a>(namespace: &str, spec: &'a PodSpec) -> Option<&'a str> {
     let container = spec.containers.first().filter(|_| namespace == gateway::NAMESPACE)?;
     (container.image.as_deref() == Some(gateway::IMAGE)).then_some(container.name.as_str())

@@ -1,41 +1,43 @@
-//! Quantities: numbers with a unit, such as `500m`, `1.5Gi` or `1e3`.
+//! Parses, prints and adds Kubernetes quantities, which are numbers with a suffix, such as `500m`,
+//! `1.5Gi` or `1e3`.
 //!
-//! A value is kept as a whole number of billionths, upstream's finest unit, so
-//! that sums and comparisons are exact. More digits are rounded away from
-//! zero; magnitudes above 2^63-1 are cut to it.
+//! A value is stored as a whole number of billionths, so that sums and comparisons are exact. A
+//! billionth is also the smallest unit in Kubernetes. A value with more decimal places is rounded
+//! away from zero. An absolute value above 2^63-1 is reduced to 2^63-1.
 
 use std::cmp::Ordering;
 use std::fmt;
 use std::ops::{Add, AddAssign, Neg, Sub, SubAssign};
 use std::str::FromStr;
 
-/// A number that remembers the family of suffixes it was written with.
+/// A Kubernetes quantity, such as `500m` or `1Gi`. It remembers which kind of suffix it was written
+/// with, so that it is printed in the same style.
 #[derive(Debug, Clone, Copy)]
 pub struct Quantity {
     nanos: i128,
     format: Format,
 }
 
-/// Families of suffixes.
+/// The kind of suffix with which a quantity is written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Format {
-    /// `n`, `u`, `m`, none, `k`, `M`, `G`, `T`, `P`, `E`.
+    /// A suffix for a power of ten: `n`, `u`, `m`, `k`, `M`, `G`, `T`, `P` or `E`, or no suffix.
     DecimalSi,
-    /// `Ki`, `Mi`, `Gi`, `Ti`, `Pi`, `Ei`.
+    /// A suffix for a power of 1024: `Ki`, `Mi`, `Gi`, `Ti`, `Pi` or `Ei`.
     BinarySi,
-    /// `e3`, `E-2`.
+    /// A decimal exponent, such as `e3` or `E-2`.
     DecimalExponent,
 }
 
 /// Errors from parsing a quantity.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum ParseError {
-    /// Not a number with an optional suffix.
+    /// The text is not a number with an optional suffix.
     #[error(
         "quantities must match the regular expression '^([+-]?[0-9.]+)([eEinumkKMGTP]*[-+]?[0-9]*)$'"
     )]
     Format,
-    /// An unknown suffix.
+    /// The number has an unknown suffix.
     #[error("unable to parse quantity's suffix")]
     Suffix,
 }
@@ -43,7 +45,7 @@ pub enum ParseError {
 const NANOS_PER_UNIT: i128 = 1_000_000_000;
 const MAX_NANOS: i128 = (i64::MAX as i128) * NANOS_PER_UNIT;
 
-/// Decimal suffixes by their power of ten.
+/// The decimal suffixes, each with the power of ten that it stands for.
 const DECIMAL_SUFFIXES: [(&str, i32); 10] = [
     ("n", -9),
     ("u", -6),
@@ -57,25 +59,25 @@ const DECIMAL_SUFFIXES: [(&str, i32); 10] = [
     ("E", 18),
 ];
 
-/// Binary suffixes by their power of two.
+/// The binary suffixes, each with the power of two that it stands for.
 const BINARY_SUFFIXES: [(&str, u32); 6] =
     [("Ki", 10), ("Mi", 20), ("Gi", 30), ("Ti", 40), ("Pi", 50), ("Ei", 60)];
 
 impl Quantity {
-    /// Zero.
+    /// The quantity zero.
     pub const ZERO: Quantity = Quantity { nanos: 0, format: Format::DecimalSi };
 
-    /// A whole number, written with decimal suffixes.
+    /// Creates a quantity from a whole number. The quantity is printed with decimal suffixes.
     pub fn from_units(units: i64) -> Quantity {
         Quantity { nanos: i128::from(units) * NANOS_PER_UNIT, format: Format::DecimalSi }
     }
 
-    /// Thousandths, such as CPU millicores.
+    /// Creates a quantity from a number of thousandths, such as CPU millicores.
     pub fn from_millis(millis: i64) -> Quantity {
         Quantity { nanos: i128::from(millis) * (NANOS_PER_UNIT / 1000), format: Format::DecimalSi }
     }
 
-    /// Bytes, written with binary suffixes.
+    /// Creates a quantity from a number of bytes. The quantity is printed with binary suffixes.
     pub fn from_bytes(bytes: i64) -> Quantity {
         Quantity { nanos: i128::from(bytes) * NANOS_PER_UNIT, format: Format::BinarySi }
     }
@@ -85,8 +87,8 @@ impl Quantity {
         clamp_to_i64(divide_away_from_zero(self.nanos, NANOS_PER_UNIT))
     }
 
-    /// The value in bytes: [`Quantity::units`] under the name that reads well
-    /// beside memory.
+    /// The value in bytes. This is the same as [`Quantity::units`], but the name is clearer for
+    /// amounts of memory.
     pub fn bytes(self) -> i64 {
         self.units()
     }
@@ -101,7 +103,7 @@ impl Quantity {
         self.nanos as f64 / NANOS_PER_UNIT as f64
     }
 
-    /// The family of suffixes it is written with.
+    /// The kind of suffix with which the quantity is written.
     pub fn format(self) -> Format {
         self.format
     }
@@ -152,7 +154,8 @@ fn parse_suffix(suffix: &str) -> Result<(SuffixMultiplier, Format), ParseError> 
         return Ok((SuffixMultiplier::Two(*power), Format::BinarySi));
     }
     if let Some(exponent) = suffix.strip_prefix(['e', 'E']) {
-        // Anything that does not fit is far beyond the bounds on either side.
+        // Exponents beyond 1000 or -1000 are far outside the range of a quantity, so clamping them
+        // does not change the result.
         let exponent: i64 = exponent.parse().map_err(|_| ParseError::Suffix)?;
         return Ok((
             SuffixMultiplier::Ten(exponent.clamp(-1000, 1000) as i32),
@@ -165,10 +168,12 @@ fn parse_suffix(suffix: &str) -> Result<(SuffixMultiplier, Format), ParseError> 
     Err(if looks_like_suffix { ParseError::Suffix } else { ParseError::Format })
 }
 
-/// `integer.fraction` times the power, in billionths, rounded up and bounded.
+/// Multiplies the decimal number `integer.fraction` by `power`, and returns the result in
+/// billionths. The result is rounded up, and is at most `MAX_NANOS`.
 fn decimal_to_nanos(integer: &str, fraction: &str, power: SuffixMultiplier) -> i128 {
-    // 28 digits are more than the bound on values has; later ones only decide
-    // whether to round up. Reading stays linear in the text.
+    // The largest quantity has 28 digits in billionths, so the mantissa needs no more than that.
+    // Further digits only decide whether to round up. This keeps the parsing time linear in the
+    // length of the text.
     const MANTISSA_LIMIT: i128 = 10_i128.pow(28);
     let mut mantissa = 0_i128;
     let mut exponent = 9_i32;
@@ -191,7 +196,8 @@ fn decimal_to_nanos(integer: &str, fraction: &str, power: SuffixMultiplier) -> i
         SuffixMultiplier::Two(two) => match mantissa.checked_mul(1_i128 << two) {
             Some(product) => mantissa = product,
             None => {
-                // Too large to multiply first: the fraction is far below one.
+                // The product would overflow, so divide the mantissa first. The digits that this
+                // drops are a tiny fraction of the value.
                 let shift = 10_i128.pow(u32::try_from((-exponent).clamp(0, 28)).unwrap_or(0));
                 exponent += (-exponent).clamp(0, 28);
                 round_up |= mantissa % shift != 0;
@@ -219,14 +225,14 @@ fn decimal_to_nanos(integer: &str, fraction: &str, power: SuffixMultiplier) -> i
 }
 
 impl fmt::Display for Quantity {
-    /// Writes the canonical form: no fraction, the largest suffix that allows
-    /// that, no sign unless negative.
+    /// Writes the quantity in canonical form: a whole number with the largest suffix that needs no
+    /// fraction. Only a negative number has a sign.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.nanos == 0 {
             return f.write_str("0");
         }
-        // As upstream: 0.1Gi is 107374182400m, since a suffix must not cost
-        // precision.
+        // As in Kubernetes, a binary suffix is used only if no precision is lost. So 0.1Gi is
+        // written as 107374182400m.
         let fits_binary_suffix =
             self.nanos.abs() >= 1024 * NANOS_PER_UNIT && self.nanos % NANOS_PER_UNIT == 0;
         match self.format {
@@ -258,7 +264,8 @@ impl fmt::Display for Quantity {
     }
 }
 
-/// Takes out factors of a thousand; the exponent stays within `limit`.
+/// Converts billionths into a number and a decimal exponent. Divides by 1000 as often as possible
+/// without a remainder, but stops when the exponent reaches `limit`.
 fn factor_out_thousands(nanos: i128, limit: i32) -> (i128, i32) {
     let mut value = nanos;
     let mut exponent = -9;
@@ -278,7 +285,7 @@ fn clamp_to_i64(value: i128) -> i64 {
     i64::try_from(value).unwrap_or(if value < 0 { i64::MIN } else { i64::MAX })
 }
 
-// Two spellings of one value are equal.
+// Quantities are compared only by value, so `1Ki` equals `1024`.
 impl PartialEq for Quantity {
     fn eq(&self, other: &Self) -> bool {
         self.nanos == other.nanos
@@ -308,7 +315,8 @@ impl Default for Quantity {
 impl Add for Quantity {
     type Output = Quantity;
 
-    /// Keeps the left side's suffixes, unless the left side is zero.
+    /// Adds two quantities. The sum has the suffix format of the left operand, unless that operand
+    /// is zero.
     fn add(self, other: Quantity) -> Quantity {
         let format = if self.nanos == 0 { other.format } else { self.format };
         Quantity { nanos: (self.nanos + other.nanos).clamp(-MAX_NANOS, MAX_NANOS), format }

@@ -1,73 +1,74 @@
-//! Reasons of Events, conditions and states that one component writes and the diagnosis reads.
+//! The `reason` values in Events, conditions and container states that Skiff's diagnosis (such as
+//! `skiffctl trace`) looks for.
 //!
-//! Older agents, kubelets and users' scripts have these words too, so they never change.
-//! [`messages`](crate::messages) does the same for the texts beside them.
+//! Older agents, kubelets and users' scripts use these words too, so the words must never change.
+//! [`messages`](crate::messages) has the same role for the messages that accompany the reasons.
 
-// A pod's `status.reason`.
+// The values of a pod's `status.reason`.
 
-/// The node has ended the pod for its use of memory or disk.
+/// The node has evicted the pod because of the pod's use of memory or disk space.
 pub const EVICTED: &str = "Evicted";
-/// The node has ended the pod for a critical one.
+/// The node has stopped the pod to make room for a critical pod.
 pub const PREEMPTING: &str = "Preempting";
-/// The pod's machine has shut down.
+/// The pod was stopped because its machine shut down.
 pub const TERMINATED: &str = "Terminated";
-/// The node refuses the pod because it shuts down.
+/// The node rejects the pod because the node is shutting down.
 pub const NODE_SHUTDOWN: &str = "NodeShutdown";
-/// The node does not allow a sysctl of the pod.
+/// The pod sets a sysctl that the node does not allow.
 pub const SYSCTL_FORBIDDEN: &str = "SysctlForbidden";
-/// A pod or Job has outlasted `activeDeadlineSeconds`.
+/// A pod or Job has run for longer than its `activeDeadlineSeconds`.
 pub const DEADLINE_EXCEEDED: &str = "DeadlineExceeded";
 
-// States of containers.
+// The reasons why a container is waiting or has terminated.
 
-/// A normal start.
+/// The container is waiting to be created, which is part of a normal start.
 pub const CONTAINER_CREATING: &str = "ContainerCreating";
-/// A normal start in a pod with init containers.
+/// The container is waiting during the normal start of a pod that has init containers.
 pub const POD_INITIALIZING: &str = "PodInitializing";
-/// The container has ended, and waits for its restart.
+/// The container has exited, and is waiting for its back-off to end before it is restarted.
 pub const CRASH_LOOP_BACK_OFF: &str = "CrashLoopBackOff";
-/// The runtime could not start the process.
+/// The container runtime could not start the container's process.
 pub const START_ERROR: &str = "StartError";
-/// The kernel has ended the container for lack of memory.
+/// The kernel has killed the container because it ran out of memory.
 pub const OOM_KILLED: &str = "OOMKilled";
 /// The image's name is malformed.
 pub const INVALID_IMAGE_NAME: &str = "InvalidImageName";
-/// The runtime does not say whether it has the image.
+/// The container runtime could not report whether it has the image.
 pub const IMAGE_INSPECT_ERROR: &str = "ImageInspectError";
-/// The image needs a pull, which the policy forbids.
+/// The node does not have the image, and `imagePullPolicy: Never` forbids pulling it.
 pub const ERR_IMAGE_NEVER_PULL: &str = "ErrImageNeverPull";
-/// The pull has failed.
+/// The node has failed to pull the container's image.
 pub const ERR_IMAGE_PULL: &str = "ErrImagePull";
-/// The pull waits for its next attempt.
+/// An image pull has failed, and the node is waiting before it tries again.
 pub const IMAGE_PULL_BACK_OFF: &str = "ImagePullBackOff";
 
-// Events and conditions of pods.
+// The reasons in the Events and conditions of pods.
 
-/// A pull is under way.
+/// The node is pulling a container's image.
 pub const PULLING: &str = "Pulling";
-/// The node has the image.
+/// The node has pulled a container's image, or already had it.
 pub const PULLED: &str = "Pulled";
-/// A node's image stands in for the registry's.
+/// The pull from the registry has failed, so a node's copy of the image is used instead.
 pub const REGISTRY_FAILED: &str = "RegistryFailed";
-/// A pull, or the creation or start of a container, has failed.
+/// The node has failed to pull an image, or to create or start a container.
 pub const FAILED: &str = "Failed";
 /// A container has started.
 pub const STARTED: &str = "Started";
-/// The node stops a container.
+/// The node is stopping a container.
 pub const KILLING: &str = "Killing";
-/// A probe has not passed.
+/// A container has failed a probe.
 pub const UNHEALTHY: &str = "Unhealthy";
 /// The `postStart` hook has failed.
 pub const FAILED_POST_START_HOOK: &str = "FailedPostStartHook";
 /// The node cannot stop a container.
 pub const FAILED_KILL_POD: &str = "FailedKillPod";
-/// The pod lacks its sandbox or network.
+/// The node could not create the pod's sandbox or set up the pod's network.
 pub const FAILED_CREATE_POD_SANDBOX: &str = "FailedCreatePodSandBox";
-/// The pod lacks its cgroup.
+/// The node could not create the pod's cgroup.
 pub const FAILED_CREATE_POD_CONTAINER: &str = "FailedCreatePodContainer";
-/// A volume cannot be prepared.
+/// The node could not prepare or mount a volume of the pod.
 pub const FAILED_MOUNT: &str = "FailedMount";
-/// A volume cannot be released.
+/// The node could not unmount or release a volume of the pod.
 pub const FAILED_UNMOUNT: &str = "FailedUnmount";
 /// A volume cannot be attached to the node.
 pub const FAILED_ATTACH_VOLUME: &str = "FailedAttachVolume";
@@ -76,7 +77,7 @@ pub const SUCCESSFUL_ATTACH_VOLUME: &str = "SuccessfulAttachVolume";
 /// A readiness gate keeps the pod from being ready.
 pub const READINESS_GATES_NOT_READY: &str = "ReadinessGatesNotReady";
 
-// Workloads.
+// The reasons in the Events and conditions of workloads, such as Deployments and CronJobs.
 
 /// A controller has created a pod, claim or Job.
 pub const SUCCESSFUL_CREATE: &str = "SuccessfulCreate";
@@ -84,32 +85,32 @@ pub const SUCCESSFUL_CREATE: &str = "SuccessfulCreate";
 pub const FAILED_CREATE: &str = "FailedCreate";
 /// A Deployment cannot create its ReplicaSet.
 pub const REPLICA_SET_CREATE_ERROR: &str = "ReplicaSetCreateError";
-/// A rollout has outlasted `progressDeadlineSeconds`.
+/// A Deployment's rollout has made no progress for `progressDeadlineSeconds`.
 pub const PROGRESS_DEADLINE_EXCEEDED: &str = "ProgressDeadlineExceeded";
-/// A CronJob skips a run because the last one continues.
+/// A CronJob skips a run because its previous Job is still running.
 pub const JOB_ALREADY_ACTIVE: &str = "JobAlreadyActive";
-/// A CronJob has missed `startingDeadlineSeconds`.
+/// A CronJob could not start a Job within `startingDeadlineSeconds` after the scheduled time.
 pub const MISS_SCHEDULE: &str = "MissSchedule";
-/// A CronJob's schedule names no time.
+/// A CronJob's schedule can be parsed, but it matches no time in the coming years.
 pub const INVALID_SCHEDULE: &str = "InvalidSchedule";
 /// A CronJob's schedule is malformed.
 pub const UNPARSEABLE_SCHEDULE: &str = "UnparseableSchedule";
 /// A CronJob owns a Job that it did not start.
 pub const UNEXPECTED_JOB: &str = "UnexpectedJob";
 
-// Claims, disruption budgets and autoscalers.
+// The reasons in the Events and conditions of claims, disruption budgets and autoscalers.
 
-/// A claim gets no volume.
+/// A PersistentVolumeClaim cannot be bound to a volume.
 pub const FAILED_BINDING: &str = "FailedBinding";
-/// A claim gets its volume when a pod uses it.
+/// A PersistentVolumeClaim will be bound to a volume only when a pod uses the claim.
 pub const WAIT_FOR_FIRST_CONSUMER: &str = "WaitForFirstConsumer";
-/// A budget's pods cannot be counted.
+/// The controller cannot count the pods of a PodDisruptionBudget.
 pub const SYNC_FAILED: &str = "SyncFailed";
 /// Several autoscalers select the same pods.
 pub const AMBIGUOUS_SELECTOR: &str = "AmbiguousSelector";
-/// An autoscaler's target has no replicas.
+/// An autoscaler is inactive, because its target is scaled to zero replicas.
 pub const SCALING_DISABLED: &str = "ScalingDisabled";
-/// The load calls for more than `maxReplicas`.
+/// The load would require more replicas than the autoscaler's `maxReplicas` allows.
 pub const TOO_MANY_REPLICAS: &str = "TooManyReplicas";
 /// A metric of type `Resource` is unavailable.
 pub const FAILED_GET_RESOURCE_METRIC: &str = "FailedGetResourceMetric";
@@ -122,21 +123,22 @@ pub const FAILED_GET_OBJECT_METRIC: &str = "FailedGetObjectMetric";
 /// A metric of type `External` is unavailable.
 pub const FAILED_GET_EXTERNAL_METRIC: &str = "FailedGetExternalMetric";
 
-// Ingresses, Gateways and routes.
+// The reasons in the Events and conditions of Ingresses, Gateways and routes.
 
-/// The gateway cannot have a port on some nodes.
+/// The gateway cannot listen on a port on some nodes.
 pub const PORT_UNAVAILABLE: &str = "PortUnavailable";
 /// Two Ingresses claim the same host and path.
 pub const PATH_CONFLICT: &str = "PathConflict";
-/// An annotation has no effect.
+/// The gateway ignores an annotation, so the annotation has no effect.
 pub const ANNOTATION_IGNORED: &str = "AnnotationIgnored";
-/// An annotation has an unusable value.
+/// An annotation has a value that the gateway cannot use.
 pub const INVALID_ANNOTATION: &str = "InvalidAnnotation";
 /// A listener's certificate is unusable.
 pub const INVALID_CERTIFICATE_REF: &str = "InvalidCertificateRef";
 /// A reference to another namespace lacks a ReferenceGrant.
 pub const REF_NOT_PERMITTED: &str = "RefNotPermitted";
-/// No listener or port has the name or number in a `parentRef`.
+/// A route's `parentRef` specifies a name or port number that matches no listener or port of the
+/// parent.
 pub const NO_MATCHING_PARENT: &str = "NoMatchingParent";
 /// No listener serves a route's hostnames.
 pub const NO_MATCHING_LISTENER_HOSTNAME: &str = "NoMatchingListenerHostname";

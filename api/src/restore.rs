@@ -1,4 +1,8 @@
-//! The traces that the restore of a backup leaves in the API.
+//! Protects volumes after a backup was restored, and detects that a restore has happened.
+//!
+//! A restore removes the pods that were created after the backup, but such a pod may still be
+//! running and writing to a volume. So the volume is *held*: no new pod starts on the volume until
+//! the nodes have confirmed that no removed pod uses it.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -8,21 +12,25 @@ use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 
 use crate::volume::volume_annotation;
 
-/// Annotation of a restored volume: the nodes on which a pod that the restore removed may still
-/// use it. It keeps pods from starting on the volume.
+/// Annotation that prevents pods from starting on a volume after a restore. It lists the nodes on
+/// which a pod that the restore removed may still be using the volume.
 pub const HELD_BY: &str = "skiff.dev/held-by";
 
-/// Whether pods on several nodes can reach the volume. A host's path may be a network mount.
+/// Whether the volume must get the annotation [`HELD_BY`] after a restore, because pods on several
+/// nodes may be able to reach it. This includes `hostPath` volumes, because the path may be a
+/// network mount.
 pub fn needs_hold(volume: &PersistentVolume) -> bool {
     volume.spec.as_ref().is_some_and(|spec| spec.local.is_none())
 }
 
-/// Whether the claim was unbound in the backup, and has [`HELD_BY`] in place of its volume.
+/// Whether the claim has the annotation [`HELD_BY`]. A claim that was unbound in the backup gets
+/// this annotation, because it had no volume that could get it.
 pub fn is_marked(claim: &PersistentVolumeClaim) -> bool {
     claim.metadata.annotations.as_ref().is_some_and(|annotations| annotations.contains_key(HELD_BY))
 }
 
-/// The reason why no pod may start on the claim's volume after a restore.
+/// Returns the reason why no pod may start on the claim's volume after a restore. Returns `None` if
+/// pods may start.
 pub fn obstacle(claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> Option<String> {
     // If only the claim has the annotation, the volume inherits the hold from the claim.
     let inherited = (is_marked(claim) && needs_hold(volume)).then(Holders::default);
@@ -31,21 +39,27 @@ pub fn obstacle(claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> Opt
     Some(holders.explain(volume_name))
 }
 
-/// Whether only a restore or a recovery explains that so many revisions passed in this time.
+/// Whether the store's revision has grown by so many `revisions` within `time` that only a restore
+/// or a recovery can explain it.
 ///
-/// They continue at the microseconds since 1970, and the first skips at least a billion. No
-/// cluster keeps up a write per millisecond.
+/// After a restore or a recovery, the revision continues at the number of microseconds since 1970.
+/// The first such jump skips at least a billion revisions. Normal writes cannot cause such a jump,
+/// because no cluster sustains one write per millisecond.
 pub fn is_leap(revisions: u64, time: Duration) -> bool {
     u128::from(revisions) >= time.as_millis().clamp(100_000, 900_000_000)
 }
 
-/// The value of [`HELD_BY`], such as `a=shop/db-0,b`: a node with its pod, and a silent one.
-/// It is empty until the nodes have been asked.
+/// The nodes that may still use a volume after a restore, as parsed from the annotation
+/// [`HELD_BY`].
+///
+/// The value `a=shop/db-0,b` means that node `a` still runs the pod `shop/db-0`, and that node `b`
+/// has not responded. The value is empty until the controller has queried the nodes.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Holders(pub BTreeMap<String, Option<String>>);
 
 impl Holders {
-    /// `None` for a volume that is not held.
+    /// Parses the volume's annotation [`HELD_BY`]. Returns `None` if the volume does not have this
+    /// annotation.
     pub fn of(volume: &PersistentVolume) -> Option<Self> {
         let mut holders = Self::default();
         for entry in volume_annotation(volume, HELD_BY)?.split_terminator(',') {
@@ -55,8 +69,8 @@ impl Holders {
         Some(holders)
     }
 
-    /// The reason why no pod may start on the volume. A way out is named only where waiting may
-    /// not help.
+    /// Builds the message that explains why no pod may start on the volume. The message suggests a
+    /// fix only if waiting may not be enough.
     pub fn explain(&self, volume: &str) -> String {
         let running_pod = self.0.iter().find_map(|(node, pod)| Some((node, pod.as_ref()?)));
         let silent_nodes = Vec::from_iter(self.0.keys().map(String::as_str)).join(" and ");

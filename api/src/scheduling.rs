@@ -1,36 +1,39 @@
-//! The scheduler's reasons for one pod: the answer to `GET …/pods/NAME/scheduling`,
-//! which `skiffctl why` prints.
+//! The scheduler's explanation of its decision about one pod.
+//!
+//! These types form the response to `GET …/pods/NAME/scheduling`, which `skiffctl why` prints.
 
 use serde::{Deserialize, Serialize};
 
-/// Begins a change that only repeats the problem, because the scheduler knows no remedy.
+/// The first words of a suggested change for which the scheduler knows no fix. Such a suggestion
+/// only repeats the problem.
 pub const SOLVE_THIS: &str = "solve this";
 
-/// The reasons why a pod has its node, or none.
+/// Explains why the scheduler chose a pod's node, or why the pod has no node.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Explanation {
-    /// The state of the pod.
+    /// The scheduling state of the pod.
     pub verdict: Verdict,
-    /// One or two sentences. For an unschedulable pod, the message of its event.
+    /// A summary in one or two sentences. For an unschedulable pod, this is the message of the
+    /// pod's Event.
     pub message: String,
-    /// The node that the pod has, or on which room is being made for it.
+    /// The node to which the pod is bound, or on which preemption is making room for the pod.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub node: Option<String>,
-    /// Time of the decision (RFC 3339).
+    /// The time of the scheduler's decision, in RFC 3339 format.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub decided_at: Option<String>,
-    /// Number of all nodes.
+    /// The total number of nodes in the cluster.
     pub nodes: usize,
-    /// Number of nodes that were found to fit before the search ended.
+    /// The number of suitable nodes that the scheduler had found when it stopped searching.
     pub fitting: usize,
-    /// The best nodes in order, the chosen one first.
+    /// The nodes with the highest scores, in descending order. The first is the chosen node.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub ranking: Vec<RankedNode>,
-    /// Every node that does not fit.
+    /// All nodes on which the pod cannot run, each with the reasons.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub refused: Vec<RefusedNode>,
-    /// Changes after which the pod could run. Any one is enough.
+    /// Suggested changes that would allow the pod to run. Each change is sufficient on its own.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub changes: Vec<String>,
 }
@@ -38,59 +41,60 @@ pub struct Explanation {
 /// State of a pod, as the scheduler sees it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Verdict {
-    /// It has a node.
+    /// The pod is bound to a node.
     Scheduled,
-    /// No node fits.
+    /// The pod does not fit on any node.
     Unschedulable,
-    /// A node fits; the next attempt will show.
+    /// The pod fits on a node now, but only the scheduler's next attempt will decide.
     Schedulable,
-    /// Pods are ending to make room for it.
+    /// Other pods are terminating to make room for the pod.
     Preempting,
-    /// It has scheduling gates.
+    /// The pod has scheduling gates, so it cannot be scheduled yet.
     Gated,
-    /// Nothing is left to decide, or another scheduler decides.
+    /// This scheduler ignores the pod, because the pod needs no decision or belongs to another
+    /// scheduler.
     #[default]
     Ignored,
 }
 
-/// A node that fits, with its points.
+/// A node on which the pod fits, together with the node's score.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RankedNode {
-    /// Its name.
+    /// The node's name.
     pub name: String,
-    /// The weighted sum of the points.
+    /// The node's total score, which is the weighted sum of its points from all scoring rules.
     pub score: i64,
-    /// Points of each rule.
+    /// The points that each scoring rule gave to the node.
     pub points: Vec<Points>,
 }
 
-/// Points of one rule, from 0 to 100.
+/// The points, from 0 to 100, that one scoring rule gave to a node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Points {
-    /// Name of upstream's plug-in.
+    /// The name of the Kubernetes scheduler plug-in that corresponds to the scoring rule.
     pub plugin: String,
-    /// Its weight in the score.
+    /// The factor by which the rule's points are multiplied in the node's score.
     pub weight: i64,
-    /// The points.
+    /// The points from 0 to 100, before the weight is applied.
     pub points: i64,
 }
 
-/// A node that does not fit.
+/// A node on which the pod cannot run.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RefusedNode {
-    /// Its name.
+    /// The node's name.
     pub name: String,
-    /// All reasons.
+    /// All reasons why the pod cannot run on this node.
     pub reasons: Vec<Reason>,
 }
 
-/// The reason of one filter.
+/// The reason why one of the scheduler's filters rejects a node.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Reason {
-    /// Name of upstream's plug-in.
+    /// The name of the Kubernetes scheduler plug-in that corresponds to the filter.
     pub plugin: String,
-    /// Its message, as in events.
+    /// The filter's message, in the same words as in Events.
     pub message: String,
-    /// A change that would lift it.
+    /// A suggested change after which the filter would accept the node.
     pub change: String,
 }

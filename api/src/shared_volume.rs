@@ -1,6 +1,7 @@
-//! Messages about volumes of the class `shared`, between the controllers and agents.
+//! The requests and responses that controllers and agents exchange about volumes of the
+//! StorageClass `shared`.
 //!
-//! | request to an agent | body | answer |
+//! | request to an agent | body | response |
 //! |---|---|---|
 //! | `PUT /sharedVolumes?sender=ID` | [`Assignment`] | [`Report`] |
 //! | `PUT /nasDirectories` | [`NasDirectory`] | |
@@ -11,76 +12,89 @@ use std::net::IpAddr;
 use k8s_openapi::api::core::v1::PersistentVolume;
 use serde::{Deserialize, Serialize};
 
-/// The TCP port of NFS. Version 4 needs no other.
+/// The TCP port of NFS. NFS version 4 needs no other port.
 pub const NFS_PORT: u16 = 2049;
-/// The file of a node's exports. It exists only while there are some.
+/// The file that lists a node's NFS exports. The file exists only while the node exports a volume.
 pub const EXPORTS_FILE: &str = "/etc/exports.d/skiff.exports";
-/// Annotation of a Node: the random id of the controller that may send it assignments. A master
-/// that was restored elsewhere has the cluster's keys, but writes its id to another store.
+/// Annotation of a Node that contains the random ID of the controller from which the node accepts
+/// an [`Assignment`].
+///
+/// Keys alone cannot identify the sender, because a master that was restored on another machine
+/// also has the cluster's keys. But such a master writes its ID to a different store, so the node
+/// never sees that ID.
 pub const SENDER: &str = "skiff.dev/assignments-from";
-/// Annotation of a Node whose directory of volumes is behind a link: the path in its exports.
+/// Annotation of a Node that contains the real path of the node's volume directory, as it appears
+/// in NFS exports. The annotation is set only if the configured path goes through a symbolic link.
 pub const EXPORTED_DIR: &str = "skiff.dev/exported-volumes";
 
-/// A node's whole part in shared volumes. It replaces the previous one.
+/// Tells a node which shared volumes it must serve, and how it reaches the shared volumes that its
+/// pods use. Each assignment completely replaces the previous assignment.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Assignment {
-    /// The nodes that hold shared volumes, by name. Empty in a cluster of one machine.
+    /// The addresses of the nodes that store shared volumes, by node name. The map is empty if the
+    /// cluster has only one machine.
     pub servers: BTreeMap<String, IpAddr>,
-    /// The volumes on this node that pods use, by name.
+    /// The shared volumes that this node stores and that pods currently use, by volume name.
     pub held: BTreeMap<String, Held>,
-    /// The volumes of this node's pods, by name, as far as their homes have answered.
+    /// The shared volumes that this node's pods use, by volume name. A volume is listed only after
+    /// its home node has responded.
     pub used: BTreeMap<String, Used>,
 }
 
-/// A volume, as its home sees it.
+/// The information that a home node needs to serve one shared volume.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Held {
-    /// The object.
+    /// The PersistentVolume object of the shared volume.
     pub volume: PersistentVolume,
-    /// The nodes of its pods, by name.
+    /// The nodes whose pods use the volume, by node name.
     pub clients: BTreeMap<String, Client>,
 }
 
-/// A node that runs a pod of a volume.
+/// A node that runs a pod which uses a shared volume.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Client {
-    /// The home itself, or a node of the same lab.
+    /// The client has the volume on its own disk, because it is the home node or a node of the same
+    /// lab.
     SameDisk,
-    /// Another machine, which has confirmed that it keeps its pods from the NFS server.
+    /// The client is another machine. It has confirmed that it blocks its pods from connecting
+    /// directly to the NFS server.
     Guarded(IpAddr),
-    /// Another machine. It keeps an export that it has, but gets no new one.
+    /// The client is another machine, which has not confirmed that it blocks its pods from the NFS
+    /// server. An existing NFS export for this client is kept, but no new export is created.
     Unconfirmed(IpAddr),
 }
 
-/// A volume, as the node of a pod sees it.
+/// The information that a node needs to mount one shared volume for its pods.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Used {
-    /// The node that holds it.
+    /// The name of the home node, which stores the volume's files.
     pub home: String,
-    /// That node's answer.
+    /// The home node's response, which says how this node can reach the volume.
     pub access: Access,
 }
 
-/// A node's way to a volume.
+/// Describes how a node can reach a shared volume.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Access {
-    /// A directory on its own disk.
+    /// The volume is this directory on the node's own disk.
     Directory(String),
-    /// An NFS server, and the path there.
+    /// The volume is reached over NFS, at this server address and path.
     Nfs(IpAddr, String),
-    /// None, for this reason.
+    /// The node cannot use the volume. The string gives the reason.
     Refused(String),
 }
 
-/// The access to the volumes that a node holds, by volume and client.
+/// A home node's response to an [`Assignment`], which says how each client can reach each volume.
+/// The outer key is the volume's name, and the inner key is the client node's name.
 pub type Report = BTreeMap<String, BTreeMap<String, Access>>;
 
 /// The desired state of a volume's directory on a NAS.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct NasDirectory {
-    /// The object, whose `spec.nfs` names the directory.
+    /// The PersistentVolume, whose `spec.nfs` specifies the directory.
     pub volume: PersistentVolume,
-    /// Whether to create the directory, or to delete it with its content.
+    /// If `true`, the agent creates the directory. If `false`, the agent deletes the directory and
+    /// its content.
     pub exists: bool,
 }

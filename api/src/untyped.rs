@@ -5,23 +5,24 @@
 
 use serde_json::{Map, Value};
 
-/// The text of a value; empty if it is missing or of another type.
+/// Returns the content of a JSON string, or `""` if the value is missing or is not a string.
 pub fn text(value: &Value) -> &str {
     value.as_str().unwrap_or_default()
 }
 
-/// The items of a list; none if it is missing or of another type.
+/// Returns the items of a JSON array, or an empty slice if the value is missing or is not an array.
 pub fn items(list: &Value) -> &[Value] {
     list.as_array().map_or(&[], Vec::as_slice)
 }
 
-/// Writing by path into JSON.
+/// Methods that write to a nested field of a JSON value, and that never panic.
 pub trait Place {
-    /// The value at a path of object keys. Missing objects are created, and
-    /// other values on the path are replaced by objects.
+    /// Returns the nested field at `path` for writing. Missing objects on the path are created. A
+    /// value on the path that is not an object is replaced by an object.
     fn place(&mut self, path: &[&str]) -> &mut Value;
 
-    /// Writes a value at a path.
+    /// Sets the nested field at `path` to `value`, and creates the objects on the path if
+    /// necessary.
     fn put(&mut self, path: &[&str], value: impl Into<Value>) {
         *self.place(path) = value.into();
     }

@@ -1,8 +1,8 @@
 //! Matches PersistentVolumes to PersistentVolumeClaims.
 //!
-//! Shared by the controller that binds them and the scheduler, which picks a
-//! node that can reach the volume. The rules and their order are upstream's
-//! `FindMatchingVolume` (k8s.io/component-helpers/storage/volume).
+//! Two components use these rules: the controller that binds claims to volumes, and the scheduler,
+//! which picks a node that can reach the volume. The rules and their order follow
+//! `FindMatchingVolume` in Kubernetes (k8s.io/component-helpers/storage/volume).
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -25,7 +25,7 @@ pub const CLAIM_PROTECTION: &str = "kubernetes.io/pvc-protection";
 pub const VOLUME_PROTECTION: &str = "kubernetes.io/pv-protection";
 /// Annotation of a claim whose binding is complete.
 pub const BIND_COMPLETED: &str = "pv.kubernetes.io/bind-completed";
-/// Annotation of a claim or volume whose reference the controller filled in.
+/// Annotation of a claim or volume which says that the controller, not the user, chose the binding.
 pub const BOUND_BY_CONTROLLER: &str = "pv.kubernetes.io/bound-by-controller";
 /// Annotation of a volume: the provisioner that created it.
 pub const PROVISIONED_BY: &str = "pv.kubernetes.io/provisioned-by";
@@ -33,38 +33,42 @@ pub const PROVISIONED_BY: &str = "pv.kubernetes.io/provisioned-by";
 pub const PROVISIONER: &str = "volume.kubernetes.io/storage-provisioner";
 /// Annotation of a claim: the node that the scheduler chose for its first pod.
 pub const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
-/// Legacy annotation for the storage class; the field takes its place.
+/// The legacy annotation that specifies the StorageClass. The field `storageClassName` is its
+/// successor.
 const CLASS_ANNOTATION: &str = "volume.beta.kubernetes.io/storage-class";
 /// Annotation that marks the default StorageClass.
 pub const DEFAULT_CLASS: &str = "storageclass.kubernetes.io/is-default-class";
 const BETA_DEFAULT_CLASS: &str = "storageclass.beta.kubernetes.io/is-default-class";
-/// Skiff's built-in provisioner of directories on nodes.
+/// The name of Skiff's built-in provisioner of local volumes, which are directories on one node.
 pub const LOCAL_PROVISIONER: &str = "skiff.dev/local";
-/// Annotation of a node: the parent directory of such volumes.
+/// Annotation of a Node that contains the directory in which the node stores its local volumes.
 pub const LOCAL_VOLUMES_DIR: &str = "skiff.dev/local-volumes";
-/// Skiff's built-in provisioner of volumes for pods on several nodes.
+/// The name of Skiff's built-in provisioner of shared volumes, which pods on several nodes can
+/// mount.
 pub const SHARED_PROVISIONER: &str = "skiff.dev/shared";
-/// The class of that provisioner that every cluster has.
+/// The name of the StorageClass for shared volumes, which every Skiff cluster has.
 pub const SHARED_CLASS: &str = "shared";
-/// Annotation of a shared volume that is not on a NAS: the name of the node that holds its data.
+/// Annotation of a shared volume that contains the name of the node that stores the volume's data.
+/// A volume on a NAS does not have this annotation.
 pub const HOME: &str = "skiff.dev/home";
 const HOSTNAME_LABEL: &str = "kubernetes.io/hostname";
 /// Binding mode of a class that delays binding until a pod uses the claim.
 pub const WAIT_FOR_CONSUMER: &str = "WaitForFirstConsumer";
 
-/// Topology constraint on a claim's volume.
+/// Restricts where the volume for a claim may be located.
 #[derive(Clone, Copy)]
 pub enum Place<'a> {
-    /// Anywhere.
+    /// The volume's location does not matter.
     Anywhere,
-    /// The scheduler chooses: only a volume that is reserved for the claim fits.
+    /// The scheduler has yet to choose a node, so only a volume that is already reserved for the
+    /// claim can match.
     Undecided,
-    /// Only volumes that this function accepts as reachable.
+    /// A volume can match only if this function reports that the volume is reachable.
     Reached(&'a dyn Fn(&PersistentVolume) -> bool),
 }
 
-/// The name of the claim's class; `None` if unset, `Some("")` if the claim opts
-/// out of classes.
+/// Returns the name of the claim's StorageClass. The result is `None` if the class is not set, and
+/// `Some("")` if the claim explicitly requests no class.
 pub fn class_of_claim(claim: &PersistentVolumeClaim) -> Option<&str> {
     let annotations = claim.metadata.annotations.as_ref();
     annotations
@@ -73,14 +77,16 @@ pub fn class_of_claim(claim: &PersistentVolumeClaim) -> Option<&str> {
         .map(String::as_str)
 }
 
-/// As [`class_of_claim`], for a claim in JSON.
+/// Returns the name of the claim's StorageClass like [`class_of_claim`], but takes the claim as
+/// JSON.
 pub fn class_of_untyped_claim(claim: &serde_json::Value) -> Option<&str> {
     crate::meta::annotation(claim, CLASS_ANNOTATION)
         .or_else(|| claim["spec"]["storageClassName"].as_str())
 }
 
-/// Picks the default class from the metadata of all classes. If several are
-/// marked, the newest wins, then the first by name.
+/// Returns the name of the default StorageClass, given the metadata of all StorageClasses. If
+/// several classes are marked as the default, the newest class is chosen. Ties go to the first name
+/// in alphabetical order.
 pub fn default_class<'a>(classes: impl IntoIterator<Item = &'a ObjectMeta>) -> Option<&'a str> {
     let is_default = |class: &&ObjectMeta| {
         let annotations = class.annotations.as_ref();
@@ -95,29 +101,33 @@ pub fn default_class<'a>(classes: impl IntoIterator<Item = &'a ObjectMeta>) -> O
     first?.name.as_deref()
 }
 
-/// The name of the volume's class, empty when it has none.
+/// Returns the name of the volume's StorageClass, or `""` if the volume has no class.
 pub fn class_of_volume(volume: &PersistentVolume) -> &str {
     let field = volume_spec_or_default(volume).storage_class_name.as_deref();
     volume_annotation(volume, CLASS_ANNOTATION).or(field).unwrap_or_default()
 }
 
-/// Whether the provisioner is one of Skiff's own.
+/// Whether the provisioner is built into Skiff.
 pub fn is_built_in(provisioner: &str) -> bool {
     matches!(provisioner, LOCAL_PROVISIONER | SHARED_PROVISIONER)
 }
 
-/// Whether the claim asks for a volume that several nodes mount.
+/// Whether the claim requests an access mode that lets several nodes mount the volume, such as
+/// `ReadWriteMany`.
 pub fn is_for_many(claim: &PersistentVolumeClaim) -> bool {
     claim_spec_or_default(claim).access_modes.iter().flatten().any(|mode| mode.ends_with("Many"))
 }
 
-/// Whether a node holds the volume for pods on all nodes. One on a NAS is a plain `nfs` volume.
+/// Whether this is a shared volume that one node stores and serves to pods on all nodes. The result
+/// is `false` for a volume on a NAS, which is an ordinary `nfs` volume.
 pub fn is_shared(volume: &PersistentVolume) -> bool {
     volume_annotation(volume, PROVISIONED_BY) == Some(SHARED_PROVISIONER) && home(volume).is_some()
 }
 
-/// The node that holds a volume of Skiff's provisioners: its name for a shared volume, its
-/// hostname label for a local one. [`is_home`] compares either with a node.
+/// Returns the node that stores a local or shared volume, or `None` for all other volumes.
+///
+/// The result is the node's name for a shared volume, but the node's hostname label for a local
+/// volume. Use [`is_home`] to compare either form with a node.
 pub fn home(volume: &PersistentVolume) -> Option<&str> {
     match volume_annotation(volume, PROVISIONED_BY)? {
         SHARED_PROVISIONER => volume_annotation(volume, HOME),
@@ -133,7 +143,7 @@ pub fn home(volume: &PersistentVolume) -> Option<&str> {
     }
 }
 
-/// Whether the node holds the data of this local or shared volume.
+/// Whether the node stores the data of this local or shared volume.
 pub fn is_home(volume: &PersistentVolume, node: &Node) -> bool {
     let label = node.metadata.labels.as_ref().and_then(|labels| labels.get(HOSTNAME_LABEL));
     let name = label.filter(|_| !is_shared(volume)).or(node.metadata.name.as_ref());
@@ -144,8 +154,9 @@ pub(crate) fn volume_annotation<'a>(volume: &'a PersistentVolume, name: &str) ->
     volume.metadata.annotations.as_ref()?.get(name).map(String::as_str)
 }
 
-/// The name of the claim behind a volume of the pod `pod`, if it has one. The
-/// claim of a generic ephemeral volume is named after pod and volume.
+/// Returns the name of the PersistentVolumeClaim that a pod's volume uses, or `None` if the volume
+/// uses no claim. `pod` is the pod's name. The claim of a generic ephemeral volume is called
+/// `POD-VOLUME`.
 pub fn claim_name(pod: &str, volume: &Volume) -> Option<String> {
     match (&volume.persistent_volume_claim, &volume.ephemeral) {
         (Some(source), _) => Some(source.claim_name.clone()),
@@ -167,15 +178,18 @@ pub fn is_bound_to(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> 
     uid.is_none_or(|uid| uid.is_empty() || Some(uid) == claim.metadata.uid.as_ref())
 }
 
-/// Annotation of a provisioned volume whose directory has existed on its node.
+/// Annotation of a provisioned volume which records that the volume's directory was created on its
+/// node.
 pub const CREATED: &str = "skiff.dev/created";
 
-/// Whether a missing directory means that the volume is lost, and not that it was never used.
+/// Whether the volume's directory was ever created. If so, a missing directory means that the data
+/// is lost. If not, the volume has simply never been used.
 pub fn was_created(volume: &PersistentVolume) -> bool {
     volume_annotation(volume, CREATED).is_some()
 }
 
-/// Annotation of a claim or a volume. With the value `false`, backups leave out its files.
+/// Annotation of a claim or a volume. If its value is `false`, backups do not include the volume's
+/// files.
 pub const BACKUP: &str = "skiff.dev/backup";
 
 /// Whether the annotation [`BACKUP`] of a claim or a volume excludes its files from backups.
@@ -184,14 +198,17 @@ pub fn is_excluded_from_backups(metadata: &ObjectMeta) -> bool {
     value.is_some_and(|value| value == "false")
 }
 
-/// Annotation of a volume that a restore or an import has given the reclaim policy `Retain`, because
-/// its claim was being deleted. `skiff restore --volume` gives this volume back to the claim.
+/// Annotation of a volume whose claim was being deleted during a restore or an import. The volume
+/// was given the reclaim policy `Retain`, so that it is not deleted with the claim.
+/// `skiff restore --volume` gives this volume back to the claim.
 pub const RESCUED: &str = "skiff.dev/rescued";
 
-/// Annotation of a provisioned volume whose capacity is a limit.
+/// Annotation of a provisioned volume whose capacity is enforced as a size limit.
 pub const SIZE_ENFORCED: &str = "skiff.dev/size-enforced";
 
-/// The size in bytes of such a volume's file system: whole MiB, and enough for a journal.
+/// Returns the size of the volume's file system in bytes, or `None` if the volume lacks the
+/// annotation [`SIZE_ENFORCED`]. The size is the capacity rounded up to whole MiB. It is at least 8
+/// MiB, so that the file system's journal fits.
 pub fn size_limit(volume: &PersistentVolume) -> Option<u64> {
     const MIB: u64 = 1 << 20;
     volume.metadata.annotations.as_ref()?.get(SIZE_ENFORCED)?;
@@ -200,7 +217,8 @@ pub fn size_limit(volume: &PersistentVolume) -> Option<u64> {
     Some(bytes.next_multiple_of(MIB).max(8 * MIB))
 }
 
-/// Checks a volume that the claim names. The error is upstream's message.
+/// Checks whether a claim can be bound to the volume that the claim requests by name. The error
+/// describes the mismatch in the same words as Kubernetes.
 pub fn mismatch(
     volume: &PersistentVolume,
     claim: &PersistentVolumeClaim,
@@ -230,17 +248,20 @@ pub fn mismatch(
     Ok(())
 }
 
-/// The volume for `claim`: one that is reserved for it, or the smallest
-/// available one that is large enough; the first by name among equals.
-/// For [`Place::Anywhere`], fewer access modes count before the size, which saves shared
-/// volumes for the claims that need them.
+/// Chooses the best volume for `claim`, or returns `None` if no volume matches.
+///
+/// A volume that is reserved for the claim is preferred. Otherwise the result is the smallest
+/// available volume that is large enough. Ties go to the first name in alphabetical order.
+///
+/// For [`Place::Anywhere`], a volume with fewer access modes is preferred even to a smaller volume.
+/// This leaves the shareable volumes for the claims that need them.
 pub fn best_match<'a>(
     claim: &PersistentVolumeClaim,
     volumes: impl IntoIterator<Item = &'a PersistentVolume>,
     place: Place<'_>,
 ) -> Option<&'a PersistentVolume> {
     let wanted = claim_spec_or_default(claim);
-    // An invalid selector selects nothing; validation refuses it.
+    // An invalid selector matches no volume. Validation normally rejects such a selector.
     let selector = match &wanted.selector {
         None => None,
         Some(selector) => Some(LabelSelector::from_object(selector).ok()?),
@@ -313,7 +334,8 @@ fn volume_mode_or_default(mode: Option<&str>) -> &str {
     mode.unwrap_or("Filesystem")
 }
 
-/// Only CSI volumes have a VolumeAttributesClass.
+/// Whether the volume has the VolumeAttributesClass that the claim requests. Only CSI volumes have
+/// such a class, so all other volumes match.
 fn attributes_class_matches(
     volume_spec: &PersistentVolumeSpec,
     claim_spec: &PersistentVolumeClaimSpec,

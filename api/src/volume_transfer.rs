@@ -1,9 +1,9 @@
-//! Transfers of data into local and shared volumes: moves, clones, imports and restores.
+//! Describes transfers of data into local and shared volumes: moves, clones, imports and restores.
 //!
-//! The state of a transfer is in annotations of the PersistentVolume, so it survives every
-//! process. While [`TRANSFER`] is set, no pod starts on the volume, and agents write to it
-//! only for requests that repeat the annotation's value. So a new attempt, which has a new
-//! value, fences off the earlier ones.
+//! The state of a transfer is stored in annotations of the PersistentVolume, so it survives the
+//! restart of any process. While the annotation [`TRANSFER`] is set, no pod starts on the volume.
+//! During that time, agents write to the volume only for requests that contain the annotation's
+//! current value. A new attempt has a new value, so earlier attempts can no longer write.
 
 use std::fmt;
 
@@ -15,40 +15,44 @@ use crate::volume::volume_annotation;
 /// Annotation of a volume with an unfinished move, import, clone or restore. It keeps pods from
 /// starting on the volume.
 pub const TRANSFER: &str = "skiff.dev/transfer";
-/// Annotation of a volume: nodes that may have a copy from a move, separated by commas.
+/// Annotation of a volume that lists the nodes on which a move may have left a copy of the data,
+/// separated by commas.
 pub const COPIES: &str = "skiff.dev/copies";
-/// Annotation of a volume that waits for a restore: the node that the user has chosen for it.
+/// Annotation of a volume that is waiting to be restored. It contains the node on which the user
+/// wants the data to be restored.
 pub const RESTORE_ON: &str = "skiff.dev/restore-on";
-/// Length of the [`Report`] that follows an archive from an agent, padded with spaces.
+/// When an agent sends an archive, it appends a [`Report`]. The report is padded with spaces to
+/// this number of bytes.
 pub const TRAILER_BYTES: usize = 4096;
 
-/// The origin of a volume's next content.
+/// An operation that fills a volume with data. The variant says where the data comes from.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Transfer {
-    /// The volume goes to another node.
+    /// The volume's data is moved to another node.
     Move {
-        /// That node's name.
+        /// The name of the destination node.
         to: String,
-        /// Differs between attempts.
+        /// An ID that is different for each attempt to move the volume.
         attempt: String,
     },
-    /// A user sends an archive.
+    /// A user uploads an archive into the volume.
     Import {
-        /// Differs between attempts.
+        /// An ID that is different for each attempt to import the archive.
         attempt: String,
     },
-    /// The volume becomes a copy of another one.
+    /// The volume is filled with a copy of another volume's data.
     Clone {
-        /// The name of that PersistentVolume.
+        /// The name of the PersistentVolume whose data is copied.
         source: String,
     },
-    /// A master sends the archive of a backup.
+    /// A master fills the volume with an archive from a backup.
     Restore,
 }
 
 impl Transfer {
-    /// The unfinished transfer of a volume.
+    /// Parses the volume's unfinished transfer from the annotation [`TRANSFER`]. Returns `None` if
+    /// the annotation is missing or invalid.
     pub fn of(volume: &PersistentVolume) -> Option<Self> {
         Some(match volume_annotation(volume, TRANSFER)?.split(':').collect::<Vec<_>>()[..] {
             ["move", to, attempt] => Self::Move { to: to.into(), attempt: attempt.into() },
@@ -71,7 +75,8 @@ impl fmt::Display for Transfer {
     }
 }
 
-/// The reason why no pod may start on the volume, with the way out.
+/// If the volume has an unfinished transfer, returns a message that explains why no pod may start
+/// on the volume, and what the user can do. Returns `None` otherwise.
 pub fn blocked(volume: &PersistentVolume) -> Option<String> {
     volume_annotation(volume, TRANSFER)?;
     let name = volume.metadata.name.as_deref().unwrap_or_default();
@@ -90,35 +95,39 @@ pub fn blocked(volume: &PersistentVolume) -> Option<String> {
     Some(format!("volume {name} {state}"))
 }
 
-/// The nodes, other than its own, that may have a copy of the volume.
+/// Returns the nodes, other than the volume's own node, that may have a copy of the volume's data.
 pub fn copies(volume: &PersistentVolume) -> Vec<&str> {
     let listed = volume_annotation(volume, COPIES).unwrap_or_default();
     listed.split(',').filter(|node| !node.is_empty()).collect()
 }
 
-/// The path in the API of an `action`, such as `/fetch`, of a node's agent on a volume.
+/// Returns the API server path that asks a node's agent to perform an `action`, such as `/fetch`,
+/// on a volume.
 pub fn url(node: &str, volume: &str, action: &str, transfer: Option<&Transfer>) -> String {
     let query = transfer.map(|transfer| format!("?transfer={transfer}")).unwrap_or_default();
     format!("/api/v1/nodes/{node}/proxy/localVolumes/{volume}{action}{query}")
 }
 
-/// One line of an agent's answer. All but the last are `Progress`.
+/// One line of an agent's response to a transfer request. Every line except the last is a
+/// `Progress` line.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 #[non_exhaustive]
 pub enum Report {
-    /// The bytes so far.
+    /// The transfer is still running, and has processed this number of bytes.
     Progress(u64),
-    /// Success, with the bytes that were received or found.
+    /// The transfer has succeeded. The number is the bytes that the agent received or found in the
+    /// volume.
     Done(u64),
-    /// The volume has data, and keeps it.
+    /// The agent wrote nothing, because the volume already contains data.
     Kept,
-    /// Failure, with its cause.
+    /// The transfer has failed. The string gives the cause.
     Failed(String),
 }
 
 impl Report {
-    /// The result of a whole answer.
+    /// Reads the last line of an agent's complete response, and returns whether the transfer
+    /// succeeded. The error gives the cause of a failure.
     pub fn outcome(answer: &str) -> Result<(), String> {
         match serde_json::from_str(answer.lines().last().unwrap_or_default()) {
             Ok(Self::Done(_)) => Ok(()),

@@ -1,7 +1,8 @@
-//! Ten times the size of a list, rule or policy costs about ten times as much.
+//! Tests that the cost of processing a list, rule or policy grows linearly with its size. Ten times
+//! the size must cost about ten times as much.
 //!
-//! The measure is the thread's CPU time, which other processes hardly change. Quadratic work
-//! shows as a ratio near 100. `--nocapture` prints the ratios.
+//! The tests measure the thread's CPU time, which other processes hardly affect. Quadratic work
+//! would give a ratio near 100. Run the tests with `--nocapture` to see the ratios.
 
 use serde_json::{Map, Value, json};
 use skiff_api::catalogue::{self, Part};
@@ -13,7 +14,8 @@ use skiff_api::managed::{self, Managers, Writer};
 use skiff_api::patch::{apply_strategic, three_way};
 use skiff_test_needs::grows_linearly;
 
-/// A schema with the list `rows`, and rules on it and on its items.
+/// Builds a schema with a list called `rows`. `on_list` is a CEL rule for the whole list, and
+/// `on_item` is a CEL rule for each item.
 fn list_schema(list_type: &str, on_list: &str, on_item: &str) -> Value {
     json!({"type": "object", "properties": {"rows": {
         "type": "array", "x-kubernetes-list-type": list_type, "x-kubernetes-list-map-keys": ["id"],
@@ -59,7 +61,8 @@ fn updates_of_lists() {
     }
 }
 
-/// A Deployment with a variable, a volume and a mount for each number.
+/// Builds a Deployment that has one environment variable, one volume and one volume mount for each
+/// number in `ids`.
 fn deployment(ids: impl Iterator<Item = usize>) -> Value {
     let names = Vec::from_iter(ids.map(|id| format!("n{id}")));
     let each = |item: fn(&str) -> Value| Value::from_iter(names.iter().map(|name| item(name)));
@@ -138,7 +141,8 @@ fn wide_schemas() {
     });
 }
 
-/// Compiles and evaluates a rule that holds, behind a chain of variables.
+/// Compiles and evaluates a policy's `rule`, and asserts that the result is `true`. The rule can
+/// use a chain of `variables` variables, in which each variable depends on the previous one.
 fn assert_policy_rule_is_true(variables: usize, rule: &str) {
     let mut options = Options::default();
     let variables = Vec::from_iter((0..=variables).map(|n| {

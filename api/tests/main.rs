@@ -1,4 +1,5 @@
-//! Tests of the public functions, against models and samples.
+//! Integration tests for the public functions of this crate. They compare the results with
+//! reference models and with samples.
 
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 

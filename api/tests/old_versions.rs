@@ -1,18 +1,18 @@
-//! Round trips of random objects through every removed API version.
+//! Tests that random objects are unchanged after a conversion to each removed API version and back.
 
 use proptest::prelude::*;
 use serde_json::{Map, Value, json};
 use skiff_api::catalogue::{self, Resource};
 use skiff_api::shape::{Shape, Struct};
 
-/// Nesting depth below which only required fields are set.
+/// From this nesting depth on, generated objects get only their required fields.
 const OPTIONAL_FIELD_DEPTH: usize = 7;
 
-/// Generates values of any shape from a seed.
+/// Generates pseudo-random JSON values of any shape from a seed.
 struct ValueGenerator(u64);
 
 impl ValueGenerator {
-    /// The next number below `limit`.
+    /// Returns the next pseudo-random number that is less than `limit`.
     fn next_number_below(&mut self, limit: u64) -> u64 {
         self.0 =
             self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
@@ -43,14 +43,15 @@ impl ValueGenerator {
     }
 
     fn random_object(&mut self, shape: &Struct, depth: usize) -> Value {
-        // The types allow more than validation does.
+        // These types allow values that validation would reject, so use fixed valid values for
+        // them.
         match shape.name {
             "meta.v1.ObjectMeta" => return json!({"name": "x", "labels": {"app": "x"}}),
             "networking.v1.ServiceBackendPort" => {
                 return self.pick_random(&[json!({"name": "http"}), json!({"number": 80})]);
             }
             "autoscaling.v2.MetricSpec" => return self.random_metric(),
-            // v1alpha3 holds only the amount.
+            // Version v1alpha3 can represent only the amount of a capacity, so set no other field.
             "resource.v1.DeviceCapacity" => return json!({"value": "1"}),
             "rbac.v1.Subject" => {
                 return self.pick_random(&[
@@ -61,7 +62,8 @@ impl ValueGenerator {
             _ => {}
         }
         let mut object = Map::new();
-        // An embedded object, as in a claim template, has its real kind or none.
+        // Do not generate a random `apiVersion` and `kind`. An embedded object, such as a claim
+        // template, has either its real kind or no kind.
         let is_kind = shape.fields.iter().any(|field| field.name == "metadata");
         for field in &shape.fields {
             if is_kind && matches!(field.name, "apiVersion" | "kind") {
@@ -87,7 +89,8 @@ impl ValueGenerator {
         ])
     }
 
-    /// An object as the store could contain it.
+    /// Generates a random object of this kind, with defaults, in the form in which the store would
+    /// contain it.
     fn random_stored_object(&mut self, kind: &'static Resource) -> Value {
         let mut object = self.random_object(kind.behaviour.shape().unwrap(), 0);
         object["apiVersion"] = json!(kind.api_version());
@@ -95,15 +98,18 @@ impl ValueGenerator {
         let map = object.as_object_mut().unwrap();
         map.remove("status");
         if let Some(Value::Object(spec)) = map.get_mut("spec") {
-            // v1 holds a single CPU metric without its position in the list.
+            // Keep only one metric, because autoscaling/v1 stores its CPU metric without the
+            // metric's position in the list.
             if let Some(metrics) = spec.get_mut("metrics").and_then(Value::as_array_mut) {
                 metrics.truncate(1);
             }
-            // A request without usages is invalid; the old version has defaults.
+            // Always set `usages`. A request without usages is invalid, and the old API version
+            // would add default usages.
             if kind.kind == "CertificateSigningRequest" {
                 spec.insert("usages".to_owned(), json!(["client auth"]));
             }
-            // A Job with a manual selector has a selector.
+            // A Job with `manualSelector` must have a selector, so remove that field if there is no
+            // selector.
             if !spec.contains_key("selector") {
                 spec.remove("manualSelector");
             }
@@ -115,7 +121,8 @@ impl ValueGenerator {
         kind.behaviour.normalize(&mut object).unwrap();
         kind.behaviour.default(&mut object);
         kind.behaviour.normalize(&mut object).unwrap();
-        // The oldest Jobs have the inverse field, which omits `false`.
+        // The oldest Job API has a field with the opposite meaning of `manualSelector`, and the
+        // conversion loses an explicit `false`. So remove that value.
         if object["spec"]["manualSelector"] == false {
             object["spec"].as_object_mut().unwrap().remove("manualSelector");
         }

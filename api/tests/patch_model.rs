@@ -1,9 +1,9 @@
 //! Compares patches with a reference model, which treats an object as a flat
 //! table of fields.
 //!
-//! The implementation merges nested objects and keyed lists by the merge
-//! strategies of their types. The model has neither, so both agree on random
-//! objects only if nesting and lists are handled correctly.
+//! The real implementation merges nested objects and keyed lists according to the merge strategies
+//! of their types. The model has neither nesting nor lists. So the two agree on random objects only
+//! if the implementation handles nesting and lists correctly.
 
 use std::collections::BTreeMap;
 
@@ -12,10 +12,12 @@ use serde_json::{Value, json};
 use skiff_api::patch::{apply_json, apply_merge, apply_strategic, create_merge, three_way};
 use skiff_api::shape::Struct;
 
-/// Fields by path: `label/a`, `env/c/A`, `port/c/80`.
+/// A pod as a flat map from a field's path to its value. Example paths are `label/a`, `env/c/A` and
+/// `port/c/80`.
 type FieldTable = BTreeMap<String, String>;
 
-/// A pod with these fields. A container exists if it has at least one field.
+/// Builds a pod that has the fields in `table`. The pod has a container only if the table has at
+/// least one field for that container.
 fn pod_from_table(table: &FieldTable) -> Value {
     let mut pod = json!({ "metadata": { "labels": {} }, "spec": { "containers": [] } });
     for (place, value) in table {
@@ -44,7 +46,7 @@ fn pod_from_table(table: &FieldTable) -> Value {
     pod
 }
 
-/// The fields of a pod.
+/// Flattens a pod into a table of its fields.
 fn table_from_pod(pod: &Value) -> FieldTable {
     let mut table = FieldTable::new();
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
@@ -65,8 +67,8 @@ fn table_from_pod(pod: &Value) -> FieldTable {
     table
 }
 
-/// Random fields of two containers. Every pod has both, since a container that
-/// only one side has is removed as a whole, which the model cannot express.
+/// Generates random fields for a pod with two containers. Every pod has both containers, because a
+/// patch removes a missing container as a whole, and the model cannot express that.
 fn random_fields() -> impl Strategy<Value = FieldTable> {
     let place = prop_oneof!["label/[a-d]", "env/[cd]/[A-D]", "workingDir/[cd]",];
     proptest::collection::btree_map(place, "[xyz]", 0..10).prop_map(|mut table| {
@@ -76,8 +78,9 @@ fn random_fields() -> impl Strategy<Value = FieldTable> {
     })
 }
 
-/// Sets the fields of the manifest, removes those that only the last manifest
-/// has, and keeps all others.
+/// Computes the expected result of a three-way patch. The result has all fields of the new manifest
+/// (`modified`). Fields that only the previous manifest (`original`) has are removed. All other
+/// fields of `current` are kept.
 fn expected_three_way_result(
     original: &FieldTable,
     modified: &FieldTable,
@@ -121,7 +124,7 @@ proptest! {
 
     #[test]
     fn json_patch_with_one_operation_per_field(from in random_fields(), to in random_fields()) {
-        // Only labels, since a JSON patch addresses them by name.
+        // Use only labels, because a JSON patch can address a label by its name.
         let labels = |table: &FieldTable| -> FieldTable {
             let labels = table.iter().filter(|(place, _)| place.starts_with("label/"));
             labels.map(|(place, value)| (place.clone(), value.clone())).collect()

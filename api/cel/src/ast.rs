@@ -1,14 +1,15 @@
-//! Syntax tree of an expression, before type checking.
+//! The syntax tree of an expression, as the parser builds it before type checking.
 
 use crate::value::Constant;
 
-/// One node with its position in the source.
+/// One node of the syntax tree, with its position in the expression's source.
 #[derive(Debug)]
 pub(crate) struct Expr<'s> {
     pub(crate) kind: ExprKind<'s>,
-    /// Byte offset of the token that errors point at.
+    /// The byte offset of the token that error messages about this node point at.
     pub(crate) offset: usize,
-    /// Levels of nodes from here down. Bounded, so that recursion over a tree is.
+    /// The depth of the subtree that begins at this node. The parser limits the depth, so that
+    /// recursion over the tree cannot overflow the stack.
     pub(crate) depth: usize,
 }
 
@@ -16,32 +17,33 @@ pub(crate) struct Expr<'s> {
 pub(crate) enum ExprKind<'s> {
     Literal(Constant),
     Ident(&'s str),
-    /// `operand.field` or `operand.?field`.
+    /// The selection of a field, written as `operand.field` or `operand.?field`.
     Select {
         operand: Box<Expr<'s>>,
         field: &'s str,
         optional: bool,
     },
-    /// A function, an operator such as `_+_`, or a macro.
+    /// A call of a function, of a macro, or of an operator such as `_+_`.
     Call {
         function: &'s str,
         target: Option<Box<Expr<'s>>>,
         args: Vec<Expr<'s>>,
     },
-    /// Two or more terms of `&&`.
+    /// Two or more terms that are joined by `&&`.
     And(Vec<Expr<'s>>),
-    /// Two or more terms of `||`.
+    /// Two or more terms that are joined by `||`.
     Or(Vec<Expr<'s>>),
     List(Vec<ListElement<'s>>),
     Map(Vec<MapLiteralEntry<'s>>),
-    /// `Name{field: value}`.
+    /// The construction of a typed object, written as `Name{field: value}`.
     Message {
         name: String,
         fields: Vec<MessageField<'s>>,
     },
 }
 
-/// An element of a list; `?element` takes the value out of an optional.
+/// An element of a list literal. An element that is written as `?element` is an optional, and the
+/// list gets the optional's value if there is one.
 #[derive(Debug)]
 pub(crate) struct ListElement<'s> {
     pub(crate) value: Expr<'s>,
@@ -63,8 +65,9 @@ pub(crate) struct MessageField<'s> {
 }
 
 impl<'s> Expr<'s> {
-    /// The dotted name that a chain of plain selections spells, such as
-    /// `authorizer.requestResource`.
+    /// Returns the expression as a dotted name, such as `authorizer.requestResource`. Returns
+    /// `None` unless the expression consists only of an identifier and non-optional field
+    /// selections.
     pub(crate) fn qualified_name(&self) -> Option<String> {
         match &self.kind {
             ExprKind::Ident(name) => Some((*name).to_owned()),
@@ -75,7 +78,7 @@ impl<'s> Expr<'s> {
         }
     }
 
-    /// The name of a plain identifier.
+    /// Returns the identifier's name, or `None` if the expression is not a plain identifier.
     pub(crate) fn as_ident(&self) -> Option<&'s str> {
         match self.kind {
             ExprKind::Ident(name) => Some(name),

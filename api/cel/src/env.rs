@@ -1,4 +1,5 @@
-//! Environments: the variables and functions that an expression may use.
+//! An environment declares the variables and functions that an expression may use, and compiles
+//! expressions.
 
 use std::fmt;
 use std::sync::Arc;
@@ -9,47 +10,51 @@ use crate::parser::parse_expression;
 use crate::program::Program;
 use crate::types::{Decl, Type};
 
-/// Variables and functions that an expression may use. Building one is cheap.
+/// The variables and functions that an expression may use. An environment is cheap to build.
 #[derive(Debug, Clone, Default)]
 pub struct Env {
     pub(crate) variables: Vec<(&'static str, Type)>,
     libraries: Vec<&'static [Function]>,
-    /// The declared data that sizes are estimated from.
+    /// The declared type of the input data. Cost estimates use the maximum sizes in this
+    /// declaration.
     pub(crate) root_decl: Option<Arc<Decl>>,
+    /// Whether expressions may construct `Object{}` and `JSONPatch{}`.
     pub(crate) allows_messages: bool,
 }
 
 impl Env {
-    /// The standard functions and no variables.
+    /// Creates an environment with the standard functions and no variables.
     pub fn new() -> Env {
         Env::default()
     }
 
-    /// Adds functions.
+    /// Adds a library of functions that expressions may call.
     pub fn with_library(mut self, functions: &'static [Function]) -> Env {
         self.libraries.push(functions);
         self
     }
 
-    /// Adds a variable. A name may have dots: `authorizer.requestResource`.
+    /// Adds a variable. The name may contain dots, as in `authorizer.requestResource`.
     pub fn with_variable(mut self, name: &'static str, ty: Type) -> Env {
         self.variables.push((name, ty));
         self
     }
 
-    /// Estimates costs from the sizes that this data can have.
+    /// Makes the environment estimate costs from the maximum sizes that `root` declares for the
+    /// input data.
     pub fn with_sizes_of(mut self, root: &Arc<Decl>) -> Env {
         self.root_decl = Some(Arc::clone(root));
         self
     }
 
-    /// Allows `Object{}` and `JSONPatch{}`, with which policies change objects.
+    /// Allows expressions to construct `Object{}` and `JSONPatch{}`. Mutating admission policies
+    /// use these types to describe changes to objects.
     pub fn with_messages(mut self) -> Env {
         self.allows_messages = true;
         self
     }
 
-    /// Compiles an expression.
+    /// Parses an expression, checks its types and estimates its cost.
     pub fn compile(&self, source: &str) -> Result<Program, CompileError> {
         let expr =
             parse_expression(source).map_err(|error| CompileError::new(source, vec![error]))?;
@@ -67,7 +72,7 @@ impl Env {
         })
     }
 
-    /// All functions and operators.
+    /// Returns all functions and operators that expressions may use in this environment.
     pub fn all_functions(&self) -> impl Iterator<Item = &'static Function> {
         STANDARD_LIBRARIES.iter().chain(&self.libraries).flat_map(|library| library.iter())
     }
@@ -77,7 +82,8 @@ impl Env {
     }
 }
 
-/// Reasons for which an expression cannot be compiled, printed as upstream does:
+/// The reasons why an expression cannot be compiled. They are printed in the same format as in
+/// Kubernetes:
 ///
 /// ```text
 /// ERROR: <input>:1:6: undefined field 'replicas'
@@ -89,12 +95,14 @@ pub struct CompileError {
     text: String,
 }
 
+/// The maximum number of compile errors that are reported for one expression.
 pub(crate) const MAX_ERRORS: usize = 20;
 
-/// Longest line that an error quotes, as upstream.
+/// The longest source line that a compile error quotes, in bytes. Kubernetes has the same limit.
 const MAX_SNIPPET_BYTES: usize = 16_384;
 
 impl CompileError {
+    /// Formats the `errors`, each of which is a byte offset in `source` and a message.
     fn new(source: &str, mut errors: Vec<(usize, String)>) -> CompileError {
         errors.sort_by_key(|(offset, _)| *offset);
         let shown = errors.iter().take(MAX_ERRORS).map(|(offset, message)| {

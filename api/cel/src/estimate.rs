@@ -1,42 +1,43 @@
-//! Cost estimates of expressions that have not run, as ranges.
+//! Estimates the minimum and maximum cost of an expression before it runs.
 //!
-//! Kubernetes refuses a custom resource definition whose rules may become too
-//! expensive, so the figures are upstream's: what is refused there is refused here.
+//! Kubernetes rejects a CRD whose validation rules may become too expensive. Skiff uses the same
+//! cost figures, so that it rejects the same CRDs.
 
 use std::sync::Arc;
 
 use crate::types::{Decl, Type};
 
-/// Cost of reading a variable or a field.
+/// The cost of reading a variable or a field.
 pub(crate) const SELECT_COST: u64 = 1;
-/// Cost of a list that is not constant.
+/// The cost of creating a list that is not a constant.
 pub(crate) const LIST_COST: u64 = 10;
-/// Cost of a map that is not constant.
+/// The cost of creating a map that is not a constant.
 pub(crate) const MAP_COST: u64 = 30;
-/// Cost of a message such as `Object{}`.
+/// The cost of constructing a typed object such as `Object{}`, which CEL calls a message.
 pub(crate) const MESSAGE_COST: u64 = 40;
-/// Cost of reading one character.
+/// The cost of reading one character of a string.
 pub(crate) const CHARACTER_COST: f64 = 0.1;
-/// Cost of one character of a regular expression, per text it is applied to.
+/// The cost of one character of a regular expression. For a search, the cost of all these
+/// characters is multiplied by the cost of reading the searched string.
 pub(crate) const PATTERN_CHARACTER_COST: f64 = 0.25;
 
-/// From the least to the most; costs and sizes alike.
+/// The lower and upper bound of an estimated cost or size.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Range {
-    /// The least.
+    /// The lower bound.
     pub min: u64,
-    /// The most; `u64::MAX` if there is no bound.
+    /// The upper bound, or `u64::MAX` if there is no bound.
     pub max: u64,
 }
 
-/// `number * factor`, rounded up.
+/// Returns `number * factor`, rounded up.
 pub(crate) fn scale_rounding_up(number: u64, factor: f64) -> u64 {
-    // The cast saturates.
+    // If the product is too large, the cast yields `u64::MAX`.
     (number as f64 * factor).ceil() as u64
 }
 
 impl Range {
-    /// A size that nothing is known of.
+    /// The estimate for a size about which nothing is known.
     pub(crate) const UNKNOWN: Range = Range { min: 0, max: u64::MAX };
 
     pub(crate) const fn exactly(exact: u64) -> Range {
@@ -51,27 +52,29 @@ impl Range {
         Range { min: self.min.saturating_mul(other.min), max: self.max.saturating_mul(other.max) }
     }
 
-    /// Every value multiplied by `factor`, rounded up.
+    /// Multiplies both bounds by `factor`, and rounds them up.
     pub(crate) fn scaled_by(self, factor: f64) -> Range {
         Range { min: scale_rounding_up(self.min, factor), max: scale_rounding_up(self.max, factor) }
     }
 
-    /// The least range that covers both.
+    /// Returns the smallest range that contains both `self` and `other`.
     pub(crate) fn union_with(self, other: Range) -> Range {
         Range { min: self.min.min(other.min), max: self.max.max(other.max) }
     }
 }
 
-/// The estimate of an expression's value before it runs.
+/// Everything that is known about an expression before it runs: its type, and estimates of its cost
+/// and of its value's size.
 #[derive(Debug, Clone)]
 pub struct Operand {
     pub(crate) ty: Type,
     pub(crate) cost: Range,
-    /// Characters, bytes, items or entries.
+    /// The estimated number of characters, bytes, items or entries in the value, if it is known.
     pub(crate) size: Option<Range>,
-    /// The data that it reads, if that is declared.
+    /// The declared type of the input data that the expression reads, if that data has a
+    /// declaration.
     pub(crate) decl: Option<Arc<Decl>>,
-    /// The value of an integer literal.
+    /// The expression's value, if the expression is an integer literal.
     pub(crate) integer_literal: Option<i64>,
 }
 
@@ -84,7 +87,8 @@ impl Operand {
         matches!(self.ty, Type::Text)
     }
 
-    /// Type and size of a list's items.
+    /// Returns the type and the estimated size of a list's items, or `None` if the operand is not a
+    /// list.
     fn list_item_type_and_size(&self) -> Option<(Type, Range)> {
         let Type::List(item) = &self.ty else { return None };
         let declared = self.decl.as_ref().and_then(|decl| decl.element());
@@ -93,7 +97,8 @@ impl Operand {
     }
 }
 
-/// Estimated cost of a call, without its arguments, and the size of its result.
+/// The estimated cost of a function call, and the estimated size of its result. The cost does not
+/// include the evaluation of the arguments.
 #[derive(Debug, Clone, Copy)]
 pub struct CallEstimate {
     pub(crate) cost: Range,
@@ -101,7 +106,8 @@ pub struct CallEstimate {
 }
 
 impl CallEstimate {
-    /// Covers both, if it is not known which function is called.
+    /// Combines two estimates into one that covers both. This is needed if the type checker cannot
+    /// tell which of two overloads will be called.
     pub(crate) fn union_with(self, other: CallEstimate) -> CallEstimate {
         let size = match (self.size, other.size) {
             (Some(a), Some(b)) => Some(a.union_with(b)),
@@ -111,24 +117,27 @@ impl CallEstimate {
     }
 }
 
-/// Estimates a call from its arguments; a method's receiver comes first.
+/// A function that estimates the cost of a call from the call's arguments. For a method, the first
+/// argument is the receiver.
 pub type Estimate = fn(&[Operand]) -> CallEstimate;
 
 fn estimate_without_size(cost: Range) -> CallEstimate {
     CallEstimate { cost, size: None }
 }
 
-/// One unit, whatever the arguments are.
+/// Estimates that a call costs 1, whatever its arguments are.
 pub fn unit(_: &[Operand]) -> CallEstimate {
     estimate_without_size(Range::exactly(1))
 }
 
-/// An authorization check: an expression can afford two.
+/// Estimates the cost of an authorization check. The cost is so high that an expression can make
+/// only two checks within its cost limit.
 pub fn authorization_check(_: &[Operand]) -> CallEstimate {
     estimate_without_size(Range::exactly(350_000))
 }
 
-/// Reads the receiver once and returns a text that is no longer.
+/// Estimates a function that reads a string once, and whose result is at most as long as that
+/// string.
 pub(crate) fn estimate_text_to_text(args: &[Operand]) -> CallEstimate {
     CallEstimate {
         cost: args[0].estimated_size().scaled_by(CHARACTER_COST),
@@ -136,17 +145,18 @@ pub(crate) fn estimate_text_to_text(args: &[Operand]) -> CallEstimate {
     }
 }
 
-/// Reads the receiver, and returns something of unknown size.
+/// Estimates a method that reads its receiver string once, and whose result has an unknown size.
 pub(crate) fn estimate_reading_receiver(args: &[Operand]) -> CallEstimate {
     estimate_without_size(args[0].estimated_size().scaled_by(CHARACTER_COST))
 }
 
-/// Reads the second argument, such as the prefix that `startsWith` looks for.
+/// Estimates a function that reads only its second argument, such as the prefix that `startsWith`
+/// looks for.
 pub(crate) fn estimate_reading_argument(args: &[Operand]) -> CallEstimate {
     estimate_without_size(args[1].estimated_size().scaled_by(CHARACTER_COST))
 }
 
-/// `a.contains(b)`
+/// Estimates the cost of `text.contains(substring)`.
 pub(crate) fn estimate_contains(args: &[Operand]) -> CallEstimate {
     let text_cost = args[0].estimated_size().scaled_by(CHARACTER_COST);
     let substring_cost = args[1].estimated_size().scaled_by(CHARACTER_COST);
@@ -159,24 +169,26 @@ fn regex_search_cost(text_size: Range, pattern_size: Range) -> Range {
     text_cost.times(pattern_cost)
 }
 
-/// `text.matches(pattern)`
+/// Estimates the cost of `text.matches(pattern)`.
 pub(crate) fn estimate_matches(args: &[Operand]) -> CallEstimate {
     estimate_without_size(regex_search_cost(args[0].estimated_size(), args[1].estimated_size()))
 }
 
-/// `text.find(pattern)` and `text.findAll(pattern)`
+/// Estimates the cost of `text.find(pattern)` and `text.findAll(pattern)`.
 pub(crate) fn estimate_find(args: &[Operand]) -> CallEstimate {
     let size = Range { min: 0, max: args[0].estimated_size().max };
     CallEstimate { size: Some(size), ..estimate_matches(args) }
 }
 
-/// `format.validate(text)`, as a regular expression of 128 characters.
+/// Estimates the cost of `format.validate(text)`. The validation is assumed to cost as much as a
+/// search with a regular expression of 128 characters.
 pub fn named_format(args: &[Operand]) -> CallEstimate {
     let text_cost = args[1].estimated_size().scaled_by(CHARACTER_COST);
     estimate_without_size(text_cost.scaled_by(128.0 * PATTERN_CHARACTER_COST))
 }
 
-/// A label or field selector in the second argument.
+/// Estimates the cost of parsing a label selector or a field selector, which is the call's second
+/// argument.
 pub fn selector(args: &[Operand]) -> CallEstimate {
     let selector_size = args[1].estimated_size();
     let reading_cost = selector_size.scaled_by(CHARACTER_COST);
@@ -185,7 +197,8 @@ pub fn selector(args: &[Operand]) -> CallEstimate {
     estimate_without_size(Range::exactly(LIST_COST).plus(reading_cost).plus(requirements_cost))
 }
 
-/// Compares the elements of the receiver one by one, or reads a text.
+/// Estimates a method that looks at each element of a list. If the receiver is a string instead,
+/// the estimate is the cost of reading that string.
 pub(crate) fn estimate_traversal(args: &[Operand]) -> CallEstimate {
     let Some((ty, size)) = args[0].list_item_type_and_size() else {
         return estimate_reading_receiver(args);
@@ -197,13 +210,13 @@ pub(crate) fn estimate_traversal(args: &[Operand]) -> CallEstimate {
     estimate_without_size(args[0].estimated_size().times(cost_per_element))
 }
 
-/// `text.replace(old, new)`
+/// Estimates the cost of `text.replace(old, new)`, and the size of its result.
 pub(crate) fn estimate_replace(args: &[Operand]) -> CallEstimate {
     let text = args[0].estimated_size();
     let old = args[1].estimated_size();
     let new = args[2].estimated_size();
-    // Replacing nothing puts the new text around each character. Otherwise the most
-    // comes of replacing the shortest text by the longest.
+    // If `old` is empty, `new` is inserted before and after each character. Otherwise, the result
+    // is longest if the shortest possible `old` is replaced by the longest possible `new`.
     let result_size = |text: u64, old: u64, new: u64, shrinks: bool| {
         if old == 0 {
             text.saturating_add(1).saturating_mul(new).saturating_add(text)
@@ -220,7 +233,7 @@ pub(crate) fn estimate_replace(args: &[Operand]) -> CallEstimate {
     CallEstimate { cost: text.scaled_by(2.0 * CHARACTER_COST), size: Some(size) }
 }
 
-/// `text.split(separator)`
+/// Estimates the cost of `text.split(separator)`, and the number of resulting parts.
 pub(crate) fn estimate_split(args: &[Operand]) -> CallEstimate {
     let limit = args.get(2).and_then(|limit| u64::try_from(limit.integer_literal?).ok());
     let size = Range { min: 0, max: limit.unwrap_or(args[0].estimated_size().max) };
@@ -230,7 +243,7 @@ pub(crate) fn estimate_split(args: &[Operand]) -> CallEstimate {
     }
 }
 
-/// `list.join(separator)`
+/// Estimates the cost of `list.join(separator)`, and the size of its result.
 pub(crate) fn estimate_join(args: &[Operand]) -> CallEstimate {
     let count = args[0].estimated_size();
     let item_size = args[0].list_item_type_and_size().map_or(Range::UNKNOWN, |(_, size)| size);
@@ -242,14 +255,14 @@ pub(crate) fn estimate_join(args: &[Operand]) -> CallEstimate {
     CallEstimate { cost: size.scaled_by(CHARACTER_COST), size: Some(size) }
 }
 
-/// `bytes(text)`: a character takes up to four bytes.
+/// Estimates the conversion `bytes(text)`. Each character becomes up to four bytes.
 pub(crate) fn estimate_text_to_bytes(args: &[Operand]) -> CallEstimate {
     let size = args[0].estimated_size();
     let bytes = Range { min: size.min, max: size.max.saturating_mul(4) };
     CallEstimate { cost: size.scaled_by(CHARACTER_COST), size: Some(bytes) }
 }
 
-/// `string(bytes)`
+/// Estimates the conversion `string(bytes)`. Up to four bytes become one character.
 pub(crate) fn estimate_bytes_to_text(args: &[Operand]) -> CallEstimate {
     let size = args[0].estimated_size();
     CallEstimate {
@@ -258,17 +271,18 @@ pub(crate) fn estimate_bytes_to_text(args: &[Operand]) -> CallEstimate {
     }
 }
 
+/// Estimates the cost of `value in list`.
 pub(crate) fn estimate_in_list(args: &[Operand]) -> CallEstimate {
     estimate_without_size(args[1].estimated_size())
 }
 
-/// `a + b` of texts or bytes.
+/// Estimates `a + b` for two strings or two byte sequences.
 pub(crate) fn estimate_concatenation(args: &[Operand]) -> CallEstimate {
     let size = args[0].estimated_size().plus(args[1].estimated_size());
     CallEstimate { cost: size.scaled_by(CHARACTER_COST), size: Some(size) }
 }
 
-/// `a + b` of lists, which upstream does not copy.
+/// Estimates `a + b` for two lists. The cost is only 1, because Kubernetes does not copy the lists.
 pub(crate) fn estimate_list_concatenation(args: &[Operand]) -> CallEstimate {
     CallEstimate {
         cost: Range::exactly(1),
@@ -276,7 +290,8 @@ pub(crate) fn estimate_list_concatenation(args: &[Operand]) -> CallEstimate {
     }
 }
 
-/// `a == b` and `a < b` of any size.
+/// Estimates a comparison such as `a == b` or `a < b`. The cost depends on the size of the smaller
+/// operand.
 pub(crate) fn estimate_comparison(args: &[Operand]) -> CallEstimate {
     if matches!(args[0].ty, Type::Opaque(_)) {
         return unit(args);
@@ -285,13 +300,13 @@ pub(crate) fn estimate_comparison(args: &[Operand]) -> CallEstimate {
     estimate_without_size(Range { min: u64::from(max > 0), max }.scaled_by(CHARACTER_COST))
 }
 
-/// `sets.contains(a, b)` and `sets.intersects(a, b)`
+/// Estimates the cost of `sets.contains(a, b)` and `sets.intersects(a, b)`.
 pub(crate) fn estimate_set_comparison(args: &[Operand]) -> CallEstimate {
     let pair_count = args[0].estimated_size().times(args[1].estimated_size());
     estimate_without_size(pair_count.plus(Range::exactly(1)))
 }
 
-/// `sets.equivalent(a, b)`
+/// Estimates the cost of `sets.equivalent(a, b)`, which compares the sets in both directions.
 pub(crate) fn estimate_set_equivalence(args: &[Operand]) -> CallEstimate {
     let pair_count = args[0].estimated_size().times(args[1].estimated_size());
     estimate_without_size(pair_count.scaled_by(2.0).plus(Range::exactly(1)))
@@ -304,12 +319,12 @@ fn estimate_new_list(cost_per_item: f64, size: Range) -> CallEstimate {
     }
 }
 
-/// `list.reverse()`
+/// Estimates a function that copies a list, such as `list.reverse()`.
 pub(crate) fn estimate_list_copy(args: &[Operand]) -> CallEstimate {
     estimate_new_list(1.0, args[0].estimated_size())
 }
 
-/// `list.flatten(depth)`
+/// Estimates the cost of `list.flatten(depth)`.
 pub(crate) fn estimate_flatten(args: &[Operand]) -> CallEstimate {
     let depth = match args.get(1) {
         Some(argument) => argument.integer_literal.map_or(f64::MAX, |depth| depth as f64),
@@ -318,7 +333,7 @@ pub(crate) fn estimate_flatten(args: &[Operand]) -> CallEstimate {
     estimate_new_list(depth.max(0.0), args[0].estimated_size())
 }
 
-/// `list.slice(start, end)`
+/// Estimates the cost of `list.slice(start, end)`.
 pub(crate) fn estimate_slice(args: &[Operand]) -> CallEstimate {
     let literal_at =
         |index: usize| args[index].integer_literal.and_then(|number| u64::try_from(number).ok());
@@ -327,14 +342,15 @@ pub(crate) fn estimate_slice(args: &[Operand]) -> CallEstimate {
     estimate_new_list(1.0, Range::exactly(end.saturating_sub(start)))
 }
 
-/// `lists.range(n)`
+/// Estimates the cost of `lists.range(n)`.
 pub(crate) fn estimate_lists_range(args: &[Operand]) -> CallEstimate {
     let count =
         args[0].integer_literal.map_or(u64::MAX, |number| u64::try_from(number).unwrap_or(0));
     estimate_new_list(1.0, Range::exactly(count))
 }
 
-/// `list.distinct()` and `list.sort()`, which compare every pair.
+/// Estimates `list.distinct()` and `list.sort()`, on the assumption that they compare every pair of
+/// items.
 pub(crate) fn estimate_pairwise_comparison(args: &[Operand]) -> CallEstimate {
     let keys = args.last().unwrap_or(&args[0]);
     let has_text_keys =

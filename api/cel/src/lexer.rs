@@ -6,14 +6,16 @@ use crate::value::Constant;
 pub(crate) enum Token<'s> {
     Ident(&'s str),
     Literal(Constant),
-    /// An integer whose sign is not known yet: 2^63 is valid after a minus only.
+    /// An integer without its sign. The parser checks the range, because 2^63 is valid only after a
+    /// minus sign.
     Integer(u64),
     /// An operator or a bracket.
     Symbol(&'static str),
     End,
 }
 
-/// Longer symbols come before their prefixes.
+/// All operators and punctuation. The lexer takes the first match, so `==` must come before its
+/// prefix `=`.
 const SYMBOLS: [&str; 26] = [
     "==", "!=", "<=", ">=", "&&", "||", "+", "-", "*", "/", "%", "!", "<", ">", "?", ":", ".", ",",
     "(", ")", "[", "]", "{", "}", ";", "=",
@@ -24,7 +26,7 @@ pub(crate) struct Lexer<'s> {
     position: usize,
 }
 
-/// A syntax error at a byte offset.
+/// A syntax error: its byte offset in the source, and its message.
 pub(crate) type SyntaxError = (usize, String);
 
 impl<'s> Lexer<'s> {
@@ -32,7 +34,7 @@ impl<'s> Lexer<'s> {
         Self { source, position: 0 }
     }
 
-    /// The next token and its offset.
+    /// Reads the next token, and returns it together with its byte offset in the source.
     pub(crate) fn next_token(&mut self) -> Result<(usize, Token<'s>), SyntaxError> {
         self.skip_whitespace_and_comments();
         let start = self.position;
@@ -67,7 +69,8 @@ impl<'s> Lexer<'s> {
         }
     }
 
-    /// An identifier, or the prefix of a raw string or of bytes.
+    /// Reads an identifier or a keyword. If the word is the prefix of a raw string or a bytes
+    /// literal, as in `r'text'` or `b'text'`, this reads the whole literal.
     fn read_word(&mut self) -> Result<Token<'s>, SyntaxError> {
         let rest = &self.source[self.position..];
         let is_word = |c: char| c.is_ascii_alphanumeric() || c == '_';
@@ -122,6 +125,8 @@ impl<'s> Lexer<'s> {
         }
     }
 
+    /// Reads the suffix `u` of an integer if there is one, and returns the integer's token.
+    /// `number` is `None` if the digits could not be parsed.
     fn finish_integer_token(
         &mut self,
         start: usize,
@@ -137,7 +142,8 @@ impl<'s> Lexer<'s> {
         }
     }
 
-    /// A string or bytes literal. `prefix` has been read.
+    /// Reads a string or bytes literal, starting at its opening quote. The caller has already read
+    /// the `prefix`, such as `r` or `b`.
     fn read_quoted_literal(&mut self, prefix: &str) -> Result<Token<'s>, SyntaxError> {
         let start = self.position;
         let rest = &self.source[start..];
@@ -160,7 +166,8 @@ impl<'s> Lexer<'s> {
             inside = &inside[next.len_utf8()..];
             match next {
                 '\n' | '\r' if quote.len() == 1 => return Err(unterminated()),
-                // Line ends are the same on every system.
+                // Convert `\r\n` and `\r` to `\n`, so that line endings are the same on every
+                // system.
                 '\r' => {
                     inside = inside.strip_prefix('\n').unwrap_or(inside);
                     content.push(b'\n');
@@ -169,7 +176,8 @@ impl<'s> Lexer<'s> {
                     inside = decode_escape_sequence(inside, is_bytes, &mut content)
                         .ok_or_else(|| (start, "Syntax error: unable to unescape string".into()))?;
                 }
-                // A raw literal keeps the backslash, which still guards a quote.
+                // A raw literal keeps the backslash. Even so, a quote after the backslash does not
+                // close the literal.
                 '\\' => {
                     content.push(b'\\');
                     let escaped = inside.chars().next().ok_or_else(unterminated)?;
@@ -195,7 +203,9 @@ fn push_utf8(c: char, content: &mut Vec<u8>) {
     content.extend_from_slice(c.encode_utf8(&mut [0; 4]).as_bytes());
 }
 
-/// Appends what an escape sequence stands for, and returns the text after it.
+/// Decodes the escape sequence at the start of `text`, which begins after the backslash, and
+/// appends the result to `content`. Returns the rest of `text`, or `None` if the sequence is
+/// invalid.
 fn decode_escape_sequence<'s>(
     text: &'s str,
     is_bytes: bool,
@@ -222,7 +232,8 @@ fn decode_escape_sequence<'s>(
     Some(after)
 }
 
-/// A character, or in bytes a byte, that is written as a number.
+/// Decodes the `length` digits of a numeric escape such as `\x41`, and appends the character or
+/// byte to `content`. Returns the rest of `text`, or `None` if the number is invalid.
 fn decode_numeric_escape<'s>(
     text: &'s str,
     length: usize,

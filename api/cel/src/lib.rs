@@ -1,8 +1,8 @@
-//! The Common Expression Language (CEL) as Kubernetes uses it: in validation rules of
-//! custom resources, admission policies and match conditions.
+//! Compiles and evaluates expressions of the Common Expression Language (CEL). Kubernetes uses CEL
+//! in the validation rules of custom resources, in admission policies and in match conditions.
 //!
-//! [`Env`] declares variables and compiles expressions; a [`Program`] is compiled once
-//! and evaluated often, by any thread. Values borrow from the JSON that they come from.
+//! An [`Env`] declares variables and compiles expressions. The result is a [`Program`], which any
+//! thread can evaluate many times. Values borrow from the JSON that they come from.
 //!
 //! ```
 //! use serde_json::json;
@@ -17,13 +17,13 @@
 //! assert!(matches!(result, Ok(Value::Bool(true))));
 //! ```
 //!
-//! An expression comes from a user and may be hostile. Its length and depth are bounded,
-//! and cost, work and memory are counted before they are spent: an expression ends
-//! within 100 ms and 10 MB, or with [`Fault::CostLimit`]. A [`Budget`] limits many
-//! expressions together, and a [`Scope`] those that read each other.
+//! An expression comes from a user and may be hostile, so its length and depth are limited. Its
+//! cost, work and memory are counted before they are spent. As a result, an expression either
+//! finishes within 100 ms and 10 MB, or fails with [`Fault::CostLimit`]. A [`Budget`] limits many
+//! expressions together. A [`Scope`] limits expressions that read each other's results.
 //!
-//! Kubernetes' functions that need to know its objects (quantities, named formats and
-//! the authorizer) are in `skiff-api`, which adds them as a library.
+//! Some CEL functions of Kubernetes need to know its objects: quantities, named formats and the
+//! authorizer. The crate `skiff-api` adds these functions as a library.
 
 #![cfg_attr(not(test), warn(clippy::arithmetic_side_effects))]
 

@@ -1,17 +1,17 @@
-//! Parser: turns the source of an expression into a tree of bounded depth.
+//! Parser: turns the source of an expression into a syntax tree, and limits the depth of that tree.
 
 use crate::ast::{Expr, ExprKind, ListElement, MapLiteralEntry, MessageField};
 use crate::lexer::{Lexer, SyntaxError, Token};
 use crate::value::Constant;
 
-/// Levels of an expression. Upstream allows 250, but each level takes some of a thread's
-/// stack, and expressions in use have a dozen.
+/// The maximum nesting depth of an expression. Kubernetes allows 250 levels, but each level uses
+/// some of a thread's stack, and real expressions have only about a dozen levels.
 const MAX_DEPTH: usize = 100;
 
-/// Length of an expression that upstream's parser allows, in characters.
+/// The maximum length of an expression in characters. Kubernetes has the same limit.
 const MAX_LENGTH: usize = 100_000;
 
-/// Words that may not name a variable.
+/// Reserved words, which cannot be used as the name of a variable.
 pub(crate) const RESERVED_WORDS: [&str; 17] = [
     "as",
     "break",
@@ -32,7 +32,8 @@ pub(crate) const RESERVED_WORDS: [&str; 17] = [
     "while",
 ];
 
-/// Binary operators except `&&` and `||`, with their precedence and function.
+/// The binary operators except `&&` and `||`. Each entry has the operator's symbol, its precedence,
+/// and the name of the function that implements it.
 const BINARY_OPERATORS: [(&str, u8, &str); 12] = [
     ("==", 1, "_==_"),
     ("!=", 1, "_!=_"),
@@ -50,7 +51,8 @@ const BINARY_OPERATORS: [(&str, u8, &str); 12] = [
 
 /// Parses a whole expression.
 pub(crate) fn parse_expression(source: &str) -> Result<Expr<'_>, SyntaxError> {
-    // A character has at most four bytes, so that counting is rarely needed.
+    // A string never has more characters than bytes, so only a long source needs the slower count
+    // of its characters.
     if source.len() > MAX_LENGTH && source.chars().count() > MAX_LENGTH {
         return Err((0, format!("expression code point size exceeds limit: {MAX_LENGTH}")));
     }
@@ -66,22 +68,25 @@ pub(crate) fn parse_expression(source: &str) -> Result<Expr<'_>, SyntaxError> {
 
 struct Parser<'s> {
     lexer: Lexer<'s>,
-    /// The next token and its offset.
+    /// The next token, which the parser has not consumed yet.
     token: Token<'s>,
+    /// The byte offset of `token` in the source.
     token_offset: usize,
-    /// Expressions around the current one.
+    /// The number of expressions that enclose the expression that is being parsed.
     nesting: usize,
 }
 
 type ParseResult<'s> = Result<Expr<'s>, SyntaxError>;
 
 impl<'s> Parser<'s> {
+    /// Consumes the next token and returns it.
     fn consume_token(&mut self) -> Result<Token<'s>, SyntaxError> {
         let (offset, token) = self.lexer.next_token()?;
         self.token_offset = offset;
         Ok(std::mem::replace(&mut self.token, token))
     }
 
+    /// Consumes the next token if it is `symbol`. Returns whether the token was consumed.
     fn consume_if_symbol(&mut self, symbol: &str) -> Result<bool, SyntaxError> {
         let is_match = matches!(self.token, Token::Symbol(next) if next == symbol);
         if is_match {
@@ -112,7 +117,7 @@ impl<'s> Parser<'s> {
         )
     }
 
-    /// An expression, with `condition ? a : b` at the top.
+    /// Parses an expression. The operator with the lowest precedence is `condition ? a : b`.
     fn parse_conditional(&mut self) -> ParseResult<'s> {
         self.nesting += 1;
         if self.nesting > MAX_DEPTH {
@@ -139,7 +144,8 @@ impl<'s> Parser<'s> {
     fn parse_logical_and(&mut self) -> ParseResult<'s> {
         self.parse_logical_terms("&&", ExprKind::And, |parser| parser.parse_binary_operators(1))
     }
-    /// Terms joined by `&&` or `||`. However many there are, they nest once.
+    /// Parses terms that are joined by `symbol`, which is `&&` or `||`. All terms become children
+    /// of one node, so even a long chain adds only one level to the tree.
     fn parse_logical_terms(
         &mut self,
         symbol: &str,
@@ -159,7 +165,8 @@ impl<'s> Parser<'s> {
         new_node_within_depth_limit(offset, depth, kind(terms))
     }
 
-    /// Binary operators of at least this precedence; all are left-associative.
+    /// Parses a chain of binary operators that have at least this `precedence`. All binary
+    /// operators are left-associative.
     fn parse_binary_operators(&mut self, precedence: u8) -> ParseResult<'s> {
         let mut left = self.parse_unary_operators()?;
         while let Token::Symbol(symbol) = self.token
@@ -204,7 +211,7 @@ impl<'s> Parser<'s> {
             }
             let operand = self.parse_unary_operators()?;
             self.nesting -= 1;
-            // An even number of signs cancels out.
+            // An even number of `!` or `-` operators cancels out.
             return if count % 2 == 0 {
                 Ok(operand)
             } else {
@@ -215,7 +222,8 @@ impl<'s> Parser<'s> {
         self.parse_member_accesses(primary)
     }
 
-    /// Selections, indexes, method calls and message literals after `operand`.
+    /// Parses everything that is appended to `operand`: field selections, indexes, method calls,
+    /// and the `{...}` that constructs a typed object.
     fn parse_member_accesses(&mut self, mut operand: Expr<'s>) -> ParseResult<'s> {
         loop {
             let offset = self.token_offset;
@@ -258,7 +266,7 @@ impl<'s> Parser<'s> {
         }
     }
 
-    /// Expressions up to the closing bracket.
+    /// Parses a call's comma-separated arguments, up to and including the closing bracket `close`.
     fn parse_arguments(&mut self, close: &str) -> Result<Vec<Expr<'s>>, SyntaxError> {
         let mut args = Vec::new();
         while !self.consume_if_symbol(close)? {
@@ -271,6 +279,8 @@ impl<'s> Parser<'s> {
         Ok(args)
     }
 
+    /// Parses a literal, an identifier, a call of a global function, or an expression in
+    /// parentheses.
     fn parse_primary_expression(&mut self) -> ParseResult<'s> {
         let offset = self.token_offset;
         match self.consume_token()? {
@@ -290,7 +300,8 @@ impl<'s> Parser<'s> {
             }
             Token::Symbol("[") => self.parse_list_literal(offset),
             Token::Symbol("{") => self.parse_map_literal(offset),
-            // A leading dot asks for the outermost scope, which is the only one.
+            // In CEL, a leading dot looks up a name in the root namespace. Skiff has no other
+            // namespace, so the dot is skipped.
             Token::Symbol(".") => {
                 let name = self.expect_identifier()?;
                 self.parse_identifier_or_call(offset, name)

@@ -1,8 +1,11 @@
-//! Regular expressions in Go's syntax, which Kubernetes objects are written in.
+//! Supports regular expressions in Go's syntax, which is the syntax that Kubernetes objects use.
 //!
-//! Go's `regexp` and Rust's `regex` are siblings: both run in linear time, and few
-//! patterns differ. This module rewrites those: `\d`, `\w` and `\s` are ASCII, a brace
-//! that starts no repetition is a literal, and so is a bracket in a class.
+//! Go's `regexp` and Rust's `regex` are closely related. Both run in linear time, and they
+//! interpret most patterns in the same way. This module rewrites a pattern where Go differs:
+//!
+//! - `\d`, `\w` and `\s` match only ASCII characters.
+//! - A brace that does not start a repetition is a literal character.
+//! - A bracket inside a character class is a literal character.
 
 use std::borrow::Cow;
 use std::fmt::Display;
@@ -14,29 +17,33 @@ use regex_syntax::ast::parse::ParserBuilder;
 
 use crate::pattern_effort::CompileEffort;
 
-/// States of the automaton. `[a-z]{1,63}` has 63; each takes some memory, and each
-/// may be visited for every character of a text.
+/// The maximum number of states in a pattern's automaton. For example, `[a-z]{1,63}` needs states
+/// for each of its 63 repetitions. Each state takes memory, and a search may visit each state for
+/// every character of the text.
 const MAX_STATES: usize = 20_000;
 
-/// States of a class such as `\pL`.
+/// The number of automaton states that is counted for a Unicode class such as `\pL`.
 const UNICODE_CLASS_STATES: usize = 300;
 
-/// Bytes of a translated pattern. Its syntax tree is up to 200 times as large.
+/// The maximum length of a pattern in bytes, after its translation to Rust's syntax. The pattern's
+/// syntax tree is up to 200 times as large.
 const MAX_LENGTH: usize = 512 << 10;
 
-/// Levels of groups, classes and repetitions.
+/// The maximum nesting depth of groups, character classes and repetitions in a pattern.
 const MAX_NESTING: u32 = 200;
 
-/// Highest count of a repetition, as in Go.
+/// The highest count that a repetition such as `a{1000}` may have. Go has the same limit.
 const MAX_REPEAT: usize = 1_000;
 
-/// Weight of all patterns that the process keeps compiled. Ten characters can make an
-/// automaton of megabytes, so further patterns are compiled for each use.
+/// The limit for the total weight (estimated memory) of all patterns that the process keeps
+/// compiled. A pattern of ten characters can compile to megabytes. When this limit is reached,
+/// further patterns are compiled again for each use.
 const MAX_KEPT_WEIGHT: usize = 1_000_000;
 
+/// The total weight (estimated memory) of all patterns that the process currently keeps compiled.
 static KEPT_WEIGHT: AtomicUsize = AtomicUsize::new(0);
 
-/// A valid regular expression. It is compiled at its first use.
+/// A valid regular expression. It is compiled when it is first used.
 #[derive(Debug)]
 pub struct Pattern {
     source: Box<str>,
@@ -47,22 +54,25 @@ pub struct Pattern {
 }
 
 impl Pattern {
-    /// Checks a regular expression. The error says what is wrong with it.
+    /// Fully validates a regular expression. The error message explains what is wrong with the
+    /// expression.
     pub fn new(source: &str) -> Result<Pattern, String> {
         let pattern = Pattern::sized(source)?;
-        // Compiling finds all errors. The result would take memory until its first use.
+        // Only compiling finds all errors. The compiled form is dropped, so that it does not take
+        // memory before the pattern is first used.
         pattern.compile_regex()?;
         Ok(pattern)
     }
 
-    /// Reads a regular expression without compiling it, which finds its size and some
-    /// errors. One with further errors matches nothing.
+    /// Determines the size of a regular expression without compiling it. This finds only some
+    /// errors. A pattern with an error that is not found here never matches.
     pub fn sized(source: &str) -> Result<Pattern, String> {
         Ok(Pattern::translate_and_parse(source)?.0)
     }
 
-    /// As [`Pattern::sized`], but one with any error matches nothing. A stored pattern may be
-    /// beyond today's limits, and must not let everything pass.
+    /// Loads a pattern from a stored object. This works like [`Pattern::sized`], but cannot fail:
+    /// an invalid pattern never matches. A stored pattern may exceed the current limits, and such a
+    /// pattern must not accept every value.
     pub fn stored(source: &str) -> Pattern {
         Pattern::sized(source).unwrap_or_else(|_| Pattern {
             source: source.into(),
@@ -73,7 +83,8 @@ impl Pattern {
         })
     }
 
-    /// The pattern and its syntax error, if it has one.
+    /// Translates a pattern to Rust's syntax and parses it. If the translation fails, the result is
+    /// `Err`. If only the parsing fails, the pattern is returned together with the error message.
     fn translate_and_parse(source: &str) -> Result<(Pattern, Option<String>), String> {
         let (translated, states) = GoSyntaxTranslator::new(source)
             .translate()
@@ -89,8 +100,9 @@ impl Pattern {
         Ok((Pattern { source, translated, states, effort, regex: OnceLock::new() }, error))
     }
 
-    /// Checks the syntax alone, in time by the length. A request can have a hundred thousand
-    /// literals, and compiling a short one can take milliseconds.
+    /// Checks only the syntax of a pattern, which takes time in proportion to its length. The
+    /// pattern is not compiled, because one request can contain a hundred thousand patterns, and
+    /// even a short pattern can take milliseconds to compile.
     pub(crate) fn parse_without_compiling(source: &str) -> Result<Pattern, String> {
         let (pattern, error) = Pattern::translate_and_parse(source)?;
         match error {
@@ -99,7 +111,8 @@ impl Pattern {
         }
     }
 
-    /// Compiles now, for use at once.
+    /// Compiles the pattern now and keeps the result. This is for callers that use the pattern
+    /// immediately.
     pub(crate) fn into_compiled(self) -> Result<Pattern, String> {
         self.keep_compiled_regex(Some(self.compile_regex()?));
         Ok(self)
@@ -113,7 +126,7 @@ impl Pattern {
         })
     }
 
-    /// The text that it was made from.
+    /// Returns the pattern as the user wrote it, in Go's syntax.
     pub fn source(&self) -> &str {
         &self.source
     }
@@ -123,22 +136,26 @@ impl Pattern {
         self.get_or_compile_regex().is_some_and(|regex| regex.is_match(text))
     }
 
-    /// Its size: the states of its automaton, about.
+    /// Returns the approximate number of states in the pattern's automaton, as a measure of its
+    /// size.
     pub fn states(&self) -> usize {
         self.states
     }
 
-    /// States that a slow search of the text visits, about. A short text reaches few of them.
+    /// Estimates how often a search of `text` visits a state of the automaton in the worst case. A
+    /// short text can reach only a few of the states.
     pub fn visits(&self, text: &str) -> usize {
         text.len().saturating_mul(self.states.min(text.len()))
     }
 
-    /// Work of the next use beyond the search, in nanoseconds: none if it is compiled.
+    /// Returns the estimated nanoseconds that the next search needs to compile the pattern. The
+    /// result is 0 if the pattern is already compiled.
     pub fn setup_work(&self) -> usize {
         if self.regex.get().is_some() { 0 } else { self.effort.work }
     }
 
-    /// `None` if it does not compile, which only `new` rules out.
+    /// Returns the compiled form of the pattern, and compiles it if necessary. Returns `None` if
+    /// compiling fails, which cannot happen to a pattern that was created by `Pattern::new`.
     pub(crate) fn get_or_compile_regex(&self) -> Option<Cow<'_, Regex>> {
         match self.regex.get() {
             Some(compiled) => compiled.as_ref().map(Cow::Borrowed),
@@ -149,7 +166,8 @@ impl Pattern {
         }
     }
 
-    /// Whether the pattern can stay compiled. Large ones leave half of the room to the others.
+    /// Whether the process has enough room left to keep this pattern compiled. A large pattern is
+    /// kept only while less than half of the room is used, so that room remains for small patterns.
     fn has_room_to_stay_compiled(&self) -> bool {
         let is_large = self.effort.weight > MAX_KEPT_WEIGHT / 200;
         let limit = if is_large { MAX_KEPT_WEIGHT / 2 } else { MAX_KEPT_WEIGHT };
@@ -184,7 +202,8 @@ fn build_regex_with_limits(pattern: &str) -> Result<Regex, regex::Error> {
         .build()
 }
 
-/// An error that the translation finds, in Go's words.
+/// An error that is found while a pattern is translated to Rust's syntax. The messages are the same
+/// as in Go.
 #[derive(Debug, thiserror::Error)]
 enum SyntaxError {
     #[error("unexpected )")]
@@ -203,11 +222,14 @@ enum SyntaxError {
     TooLarge,
 }
 
-/// Copies a pattern and counts its states on the way.
+/// Translates a pattern from Go's syntax to Rust's, and counts the states that its automaton will
+/// need.
 struct GoSyntaxTranslator<'s> {
     unread: &'s str,
     translated: String,
-    /// For each open group the states so far and those of its last element.
+    /// One entry for the whole pattern and for each open group. An entry has two counts of states:
+    /// the total before the last element, and the count of the last element, which a repetition may
+    /// still multiply.
     groups: Vec<(usize, usize)>,
 }
 
@@ -220,6 +242,7 @@ impl<'s> GoSyntaxTranslator<'s> {
         }
     }
 
+    /// Returns the pattern in Rust's syntax, and the number of states that it needs.
     fn translate(mut self) -> Result<(String, usize), SyntaxError> {
         while let Some(next) = self.next_char() {
             match next {
@@ -277,7 +300,8 @@ impl<'s> GoSyntaxTranslator<'s> {
         Some(next)
     }
 
-    /// Counts an element; 0 ends the one before, which was repeated.
+    /// Adds an element with this number of `states` to the current group. After a repetition, the
+    /// caller passes 0, which only adds the repeated element to the group's total.
     fn count_element_states(&mut self, states: usize) -> Result<(), SyntaxError> {
         if let Some((sum, last)) = self.groups.last_mut() {
             *sum = sum.saturating_add(std::mem::replace(last, states));
@@ -288,11 +312,11 @@ impl<'s> GoSyntaxTranslator<'s> {
         Ok(())
     }
 
-    /// Flags or a name, such as `?:`, `?i` or `?P<name>`.
+    /// Copies the flags or the name at the start of a group, such as `?:`, `?i` or `?P<name>`.
     fn copy_group_header(&mut self) {
         if self.unread.starts_with('?') {
             let end = self.unread.find([':', ')', '>']).unwrap_or(self.unread.len());
-            // A group of flags alone is closed by the caller.
+            // If the group contains only flags, as in `(?i)`, leave its `)` for the caller.
             let end = if self.unread[end..].starts_with(')') { end } else { end + 1 };
             let (header, rest) = self.unread.split_at(end.min(self.unread.len()));
             self.translated.push_str(header);
@@ -314,7 +338,8 @@ impl<'s> GoSyntaxTranslator<'s> {
             'p' | 'P' => {
                 states = UNICODE_CLASS_STATES;
                 self.translated.extend(['\\', kind]);
-                // The name is a letter or in braces.
+                // The name of a Unicode class is either one letter (`\pL`) or is in braces
+                // (`\p{Greek}`).
                 let end = match self.unread.chars().next() {
                     Some('{') => self.unread.find('}').map(|end| end + 1),
                     letter => letter.map(char::len_utf8),
@@ -392,13 +417,15 @@ impl<'s> GoSyntaxTranslator<'s> {
     }
 }
 
-/// The text in which the name of a class or a repetition has to end. A search of all the
-/// rest at each bracket would take quadratic time.
+/// Returns the first 64 bytes of `text`. The end of a class name or of a repetition count is
+/// searched only in this part, because searching the whole rest of the pattern at each bracket
+/// would take quadratic time.
 fn limited_lookahead(text: &str) -> &str {
     &text[..text.floor_char_boundary(64)]
 }
 
-/// The highest count and the length of `n}`, `n,}` or `n,m}`.
+/// Parses the part of a repetition that follows `{`, which is `n}`, `n,}` or `n,m}`. Returns the
+/// highest count and the length of this part, or `None` if `text` does not start with such a part.
 fn parse_repetition_count(text: &str) -> Option<(usize, usize)> {
     let end = limited_lookahead(text).find('}')?;
     let (least, most) = text[..end].split_once(',').unwrap_or((&text[..end], &text[..end]));

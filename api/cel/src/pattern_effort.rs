@@ -1,34 +1,38 @@
-//! Estimates the memory and time that compiling a regular expression takes.
+//! Estimates the memory and time that it takes to compile a regular expression.
 //!
-//! The automaton reads bytes, so a class beyond ASCII needs many states. Ignoring case
-//! visits every character of a class, which takes milliseconds for a wide one.
+//! The memory is expressed as a *weight*, whose unit is about 80 bytes. The compiled automaton
+//! reads bytes, so a character class with non-ASCII characters needs many states. To ignore case,
+//! the compiler visits every character of a class, which takes milliseconds for a large class.
 
 use regex_syntax::ast::{
     Ast, ClassBracketed, ClassSet, ClassSetItem, ClassUnicode, ClassUnicodeKind, Flag, Flags,
     RepetitionKind, RepetitionRange,
 };
 
-/// Weight of an empty pattern.
+/// The weight (estimated memory) of an empty pattern.
 const BASE_WEIGHT: usize = 100;
-/// Weight of `.` or of a range beyond ASCII.
+/// The weight (estimated memory) of `.`, or of a character range that includes non-ASCII
+/// characters.
 const NON_ASCII_WEIGHT: usize = 16;
-/// Weight of a class such as `\pL`.
+/// The weight (estimated memory) of a Unicode class such as `\pL`.
 const UNICODE_CLASS_WEIGHT: usize = 600;
-/// Weight at which the compiler has given up.
+/// The highest weight (estimated memory) that is counted. The regex compiler gives up before a
+/// pattern gets larger than this.
 const MAX_WEIGHT: usize = 100_000;
-/// Number of all characters.
+/// The number of all Unicode code points.
 const ALL_CODE_POINTS: usize = 0x11_0000;
 
 #[derive(Debug)]
 pub(crate) struct CompileEffort {
-    /// Memory of the automaton, in units of about 80 bytes.
+    /// The estimated memory of the compiled automaton, in units of about 80 bytes.
     pub(crate) weight: usize,
-    /// Time in nanoseconds.
+    /// The estimated time to compile the pattern, in nanoseconds.
     pub(crate) work: usize,
 }
 
 impl CompileEffort {
-    /// The effort for a pattern of `length` bytes. One with a syntax error has no tree.
+    /// Estimates the effort to compile a pattern of `length` bytes. `tree` is the pattern's syntax
+    /// tree, or `None` if the pattern has a syntax error.
     pub(crate) fn estimate(tree: Option<&Ast>, length: usize) -> CompileEffort {
         let mut estimator = EffortEstimator { ignores_case: false, work: length * 500 };
         let weight = BASE_WEIGHT + tree.map_or(0, |tree| estimator.tree_weight(tree));
@@ -36,12 +40,13 @@ impl CompileEffort {
     }
 }
 
-/// The parser has limited the depth. Methods for classes return the weight and the number of
-/// characters.
+/// Walks through the syntax tree of a pattern to estimate the effort of compiling it. The recursion
+/// is safe, because the parser has limited the depth of the tree.
 struct EffortEstimator {
-    /// Whether any flag so far has asked for it.
+    /// Whether any flag in the pattern so far has turned on case-insensitive matching.
     ignores_case: bool,
-    /// Work for classes, which repetitions do not multiply.
+    /// The estimated nanoseconds for parsing the pattern and preparing its character classes. A
+    /// repetition does not multiply this time.
     work: usize,
 }
 
@@ -89,6 +94,8 @@ impl EffortEstimator {
         trees.iter().map(|tree| self.tree_weight(tree)).fold(0, usize::saturating_add)
     }
 
+    /// Records whether the flags turn on case-insensitive matching, and returns the weight of the
+    /// flags.
     fn visit_flags(&mut self, flags: &Flags) -> usize {
         self.ignores_case |= flags.flag_state(Flag::CaseInsensitive) == Some(true);
         1

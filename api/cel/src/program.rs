@@ -1,4 +1,4 @@
-//! Compiled expressions.
+//! The compiled form of an expression: a tree of nodes that the evaluator walks.
 
 use std::sync::Arc;
 
@@ -16,19 +16,20 @@ pub struct Program {
     pub(crate) node: Node,
     pub(crate) ty: Type,
     pub(crate) cost: Range,
-    /// Levels of nodes.
+    /// The depth of the expression's syntax tree.
     pub(crate) depth: usize,
-    /// For each variable of the environment whether the expression reads it.
+    /// For each variable of the environment, in the order of declaration, whether the expression
+    /// reads that variable.
     pub(crate) is_variable_read: Box<[bool]>,
 }
 
 impl Program {
-    /// Type of the result.
+    /// Returns the type of the expression's result.
     pub fn ty(&self) -> &Type {
         &self.ty
     }
 
-    /// Estimated cost.
+    /// Returns the estimated minimum and maximum cost of one evaluation.
     pub fn cost(&self) -> Range {
         self.cost
     }
@@ -51,15 +52,16 @@ impl Program {
     }
 }
 
-/// One step of a program.
+/// One node in the tree of a compiled expression.
 #[derive(Debug)]
 pub(crate) enum Node {
     Constant(Constant),
     Variable(usize),
-    /// A variable of a macro, by its place on the stack.
+    /// A variable that a macro declares, such as `x` in `list.all(x, x > 0)`. The number is its
+    /// index in the evaluator's stack of local variables.
     Local(usize),
     Select(Box<FieldSelection>),
-    /// `has(operand.field)`
+    /// The macro `has(operand.field)`, which tests whether a field is present.
     Has(Box<FieldSelection>),
     Index(Box<IndexAccess>),
     And(Box<[Node]>),
@@ -69,11 +71,12 @@ pub(crate) enum Node {
     Map(Box<[MapEntry]>),
     Message(Box<MessageNode>),
     Call(&'static Function, Box<[Node]>),
-    /// A call whose function depends on the types that the arguments turn out to have.
+    /// A call with several candidate functions. The evaluator chooses the function at run time,
+    /// when the types of the arguments are known.
     Dispatch(Box<[&'static Function]>, Box<[Node]>),
     Loop(Box<LoopMacro>),
     OptionalMap(Box<OptionalMapMacro>),
-    /// `optional.or(other)`, or `optional.orValue(other)`.
+    /// A call of `optional.or(other)`, or of `optional.orValue(other)` if `unwrap` is true.
     OptionalOr {
         operands: Box<[Node; 2]>,
         unwrap: bool,
@@ -84,7 +87,7 @@ pub(crate) enum Node {
 pub(crate) struct FieldSelection {
     pub(crate) operand: Node,
     pub(crate) field: Box<str>,
-    /// `operand.?field`
+    /// Whether the selection is written as `operand.?field`, so that its result is an optional.
     pub(crate) optional: bool,
 }
 
@@ -92,7 +95,7 @@ pub(crate) struct FieldSelection {
 pub(crate) struct IndexAccess {
     pub(crate) operand: Node,
     pub(crate) key: Node,
-    /// `operand[?key]`
+    /// Whether the access is written as `operand[?key]`, so that its result is an optional.
     pub(crate) optional: bool,
 }
 
@@ -112,18 +115,20 @@ pub(crate) struct MapEntry {
 #[derive(Debug)]
 pub(crate) struct MessageNode {
     pub(crate) name: Arc<str>,
-    /// Name, value, and whether the value is an optional to take it from.
+    /// Each field's name, its value, and whether it is written as `?name: value`. In that form the
+    /// value is an optional, and the field is set only if the optional has a value.
     pub(crate) fields: Box<[(Box<str>, Node, bool)]>,
 }
 
-/// A macro that goes through a list or a map.
+/// A macro that loops over a list or a map, such as `all`, `filter` or `map`.
 #[derive(Debug)]
 pub(crate) struct LoopMacro {
     pub(crate) kind: LoopKind,
+    /// The list or map that the macro loops over.
     pub(crate) collection: Node,
-    /// Whether there are two variables: index or key, and value.
+    /// Whether the macro declares two variables: one for the index or key, and one for the value.
     pub(crate) has_two_variables: bool,
-    /// Only elements for which this is true count.
+    /// An optional condition. The macro skips the elements for which this condition is false.
     pub(crate) filter: Option<Node>,
     pub(crate) body: Node,
 }
@@ -133,7 +138,7 @@ pub(crate) enum LoopKind {
     All,
     Exists,
     ExistsOne,
-    /// `map` and `transformList`
+    /// The macros `map` and `transformList`, which build a new list.
     Map,
     Filter,
     TransformMap,
@@ -141,7 +146,7 @@ pub(crate) enum LoopKind {
     SortBy,
 }
 
-/// `optional.optMap(name, body)` and `optional.optFlatMap(name, body)`
+/// The macro `optional.optMap(name, body)`, or `optional.optFlatMap(name, body)` if `flat` is true.
 #[derive(Debug)]
 pub(crate) struct OptionalMapMacro {
     pub(crate) optional: Node,
@@ -150,8 +155,8 @@ pub(crate) struct OptionalMapMacro {
 }
 
 impl Node {
-    /// Whether the node only reads variables, fields and elements. Upstream does not charge
-    /// for these as a key, or behind `?` and `:`.
+    /// Whether the node only reads variables, fields and elements. Kubernetes charges no cost for
+    /// such a node if it is the key in `a[key]`, or a branch of `condition ? a : b`.
     pub(crate) fn only_reads_data(&self) -> bool {
         match self {
             Node::Variable(_) | Node::Local(_) => true,

@@ -1,9 +1,12 @@
-//! Limits of one evaluation and of many: cost, work and memory.
+//! Limits the cost, work and memory of one evaluation, and of many evaluations together.
 //!
-//! *Cost* is upstream's model, which documents and users know. It counts some slow
-//! operations as cheap, such as comparing two long lists, so a second counter holds an
-//! estimate of the *work* in nanoseconds, and a third the *memory*. All are counted
-//! before anything is spent, except for decoding a string. Only cost is reported.
+//! *Cost* follows the model of Kubernetes, which is documented and which users know. That model
+//! counts some slow operations as cheap, such as comparing two long lists. Skiff therefore has two
+//! more counters: *work* is the estimated CPU time in nanoseconds, and *memory* is the number of
+//! allocated bytes.
+//!
+//! Each operation is counted before it is done. The only exception is the decoding of a string.
+//! Only the cost is reported to users.
 
 use std::cell::Cell;
 use std::sync::Arc;
@@ -11,51 +14,60 @@ use std::sync::Arc;
 use crate::estimate::{CHARACTER_COST, scale_rounding_up};
 use crate::pattern::Pattern;
 
-/// Most that one expression may cost.
+/// The maximum cost of one evaluation of an expression.
 pub const CALL_LIMIT: u64 = 1_000_000;
-/// Most that all rules of an object, or all expressions of a policy, may cost.
+/// The maximum total cost of all validation rules of one object, or of all expressions of one
+/// policy.
 pub const OBJECT_LIMIT: u64 = 10_000_000;
-/// Most that all match conditions of a webhook or a policy may cost.
+/// The maximum total cost of all match conditions of one webhook or policy.
 pub const MATCH_CONDITIONS_LIMIT: u64 = 2_500_000;
 
-/// Work of one expression, in estimated nanoseconds.
+/// The maximum work of one evaluation. Work is the estimated CPU time in nanoseconds.
 const WORK_LIMIT: u64 = 50_000_000;
-/// Work of one expression for compiling patterns. It has its own limit, so that a first
-/// evaluation can do as much else as later ones.
+/// The maximum time that one evaluation may spend on compiling regular expressions, in estimated
+/// nanoseconds. Usually only the first evaluation compiles them. This limit is separate, so that
+/// the first evaluation can do as much other work as later evaluations.
 const PATTERN_COMPILE_LIMIT: u64 = 250_000_000;
-/// Memory of one expression.
+/// The maximum memory of one evaluation, in bytes.
 const MEMORY_LIMIT: usize = 8 << 20;
-/// Work that a budget has for each unit of cost: a second for an object or a policy.
+/// The nanoseconds of work that a budget allows for each unit of cost. For the budget of an object
+/// or a policy, this adds up to one second.
 const WORK_PER_COST: u64 = 100;
-/// Memory of all results of one budget. A policy keeps those of its variables.
+/// The maximum memory for the results of all expressions that share one budget, in bytes. Results
+/// count because a policy keeps the values of its variables.
 const RESULTS_MEMORY_LIMIT: usize = 32 << 20;
-/// Length of an error's text, which may quote data and is copied for each reader.
+/// The maximum length of an error message, in bytes. A message may quote large input data, and it
+/// is copied for each expression that reads a failed variable.
 const MAX_MESSAGE_BYTES: usize = 1024;
-/// Regular expressions that are not literals and are kept compiled during a run.
+/// The number of regular expressions that one evaluation keeps compiled, apart from those that are
+/// written as literals.
 const MAX_CACHED_PATTERNS: usize = 4;
 
 thread_local! {
-    /// Work that the evaluation on this thread has done and not yet counted.
+    /// The nanoseconds of work that the evaluation on this thread has done, but has not counted
+    /// yet.
     static UNCOUNTED_WORK: Cell<usize> = const { Cell::new(0) };
 }
 
-/// Notes work where no [`Run`] is at hand, as in iterators. The run's next step counts it.
+/// Records work from code that has no access to the [`Run`], such as an iterator. The next step of
+/// the evaluation counts this work against its limit.
 pub(crate) fn record_uncounted_work(nanoseconds: usize) {
     UNCOUNTED_WORK.set(UNCOUNTED_WORK.get().saturating_add(nanoseconds));
 }
 
-/// Reasons for which an evaluation has no value.
+/// The reasons why the evaluation of an expression can fail.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Fault {
-    /// The expression costs too much. Nothing absorbs this one.
+    /// The expression has exceeded its limit of cost, work or memory. Unlike most errors, this
+    /// error is not ignored by `||` and `&&`.
     #[error("operation cancelled: actual cost limit exceeded")]
     CostLimit,
-    /// The object or policy has used up what all its expressions may cost.
+    /// The expressions of one object or policy have used up their shared budget.
     #[error(
         "validation failed due to running out of cost budget, no further validation rules will be run"
     )]
     OutOfBudget,
-    /// A function or operator does not take these types.
+    /// A function or operator was called with arguments of types that it does not accept.
     #[error("no such overload")]
     NoSuchOverload,
     /// A field or key is missing.
@@ -67,7 +79,7 @@ pub enum Fault {
 }
 
 impl Fault {
-    /// An error with this message.
+    /// Creates an error with this message. A long message is truncated.
     pub fn new(message: impl Into<Box<str>>) -> Fault {
         Fault::Other(truncate_message(&message.into()))
     }
@@ -76,7 +88,8 @@ impl Fault {
         Fault::NoSuchKey(truncate_message(key))
     }
 
-    /// Whether a limit was reached. `||` and `&&` do not absorb these.
+    /// Whether the error means that a limit was reached. The operators `||` and `&&` can ignore
+    /// other errors in their operands, but never such an error.
     pub fn is_limit(&self) -> bool {
         matches!(self, Fault::CostLimit | Fault::OutOfBudget)
     }
@@ -95,42 +108,47 @@ pub struct Budget {
 }
 
 impl Budget {
-    /// A budget of this cost, such as [`OBJECT_LIMIT`].
+    /// Creates a budget that allows this total cost, such as [`OBJECT_LIMIT`].
     pub fn new(cost: u64) -> Budget {
         let work = cost.max(CALL_LIMIT).saturating_mul(WORK_PER_COST);
         Budget { cost_left: cost, work_left: work, memory_left: RESULTS_MEMORY_LIMIT }
     }
 
-    /// Cost that may still be spent.
+    /// Returns the cost that may still be spent.
     pub fn left(&self) -> u64 {
         self.cost_left
     }
 
-    /// Counts work outside of expressions, in nanoseconds.
+    /// Counts nanoseconds of work that is done outside of expressions. Fails if the budget has no
+    /// work or no memory left.
     pub fn work(&mut self, nanoseconds: usize) -> Result<(), Fault> {
         self.work_left = self.work_left.saturating_sub(nanoseconds as u64);
         if self.work_left == 0 || self.memory_left == 0 { Err(Fault::OutOfBudget) } else { Ok(()) }
     }
 
-    /// Begins an evaluation.
+    /// Starts an evaluation, whose cost may exceed neither the limit for one expression nor the
+    /// rest of this budget.
     pub(crate) fn start_run(&mut self) -> Result<Run, Fault> {
         self.work(50)?;
         Ok(Run::new(self.cost_left.min(CALL_LIMIT)))
     }
 
-    /// Takes away what an evaluation has used.
+    /// Subtracts the cost, work and memory of a finished evaluation from the budget. Returns the
+    /// evaluation's `result`, or `Fault::OutOfBudget` if the budget has run out.
     pub(crate) fn charge_finished_run<T>(
         &mut self,
         run: &Run,
         result: Result<T, Fault>,
     ) -> Result<T, Fault> {
         self.spend(run.cost);
-        // A step beyond the limit was counted, but not done.
+        // A step that exceeds `WORK_LIMIT` is counted but never executed, so charge at most that
+        // limit.
         self.work_left =
             self.work_left.saturating_sub(run.work.min(WORK_LIMIT) + run.pattern_compile_work);
         match result {
             Ok(_) => self.memory_left = self.memory_left.saturating_sub(run.memory),
-            // The object had less left than an expression may cost.
+            // The evaluation hit a lower cost limit than usual, because little of the shared budget
+            // was left. So report that the budget has run out.
             Err(Fault::CostLimit) if run.cost_limit < CALL_LIMIT && self.cost_left == 0 => {
                 return Err(Fault::OutOfBudget);
             }
@@ -139,13 +157,14 @@ impl Budget {
         self.work(0).and(result)
     }
 
-    /// Takes a cost away.
+    /// Subtracts a cost from the budget.
     pub fn spend(&mut self, cost: u64) {
         self.cost_left = self.cost_left.saturating_sub(cost);
     }
 }
 
-/// One evaluation and what it has used. Functions charge it before they work.
+/// The counters of one evaluation: the cost, work and memory that it has used. A CEL function must
+/// add to these counters before it does its work.
 #[derive(Debug)]
 pub struct Run {
     cost: u64,
@@ -169,30 +188,30 @@ impl Run {
         }
     }
 
-    /// Cost so far.
+    /// Returns the cost that the evaluation has used so far.
     pub(crate) fn cost(&self) -> u64 {
         self.cost
     }
 
-    /// Takes back what was charged since the cost was `cost`.
+    /// Resets the cost counter to the earlier value `cost`, which undoes all charges since then.
     pub(crate) fn reset_cost_to(&mut self, cost: u64) {
         self.cost = cost;
     }
 
-    /// Counts a cost.
+    /// Adds to the evaluation's cost. Fails if the total exceeds the cost limit.
     pub fn charge(&mut self, cost: u64) -> Result<(), Fault> {
         self.cost = self.cost.saturating_add(cost);
         if self.cost > self.cost_limit { Err(Fault::CostLimit) } else { Ok(()) }
     }
 
-    /// Counts work, in nanoseconds.
+    /// Adds estimated CPU time to the evaluation's work. Fails if the total exceeds the work limit.
     pub fn work(&mut self, nanoseconds: usize) -> Result<(), Fault> {
         let new_work = nanoseconds.saturating_add(UNCOUNTED_WORK.take());
         self.work = self.work.saturating_add(new_work as u64);
         if self.work > WORK_LIMIT { Err(Fault::CostLimit) } else { Ok(()) }
     }
 
-    /// Counts the work of compiling a pattern, if its next use does that.
+    /// Counts the time that it takes to compile `pattern`, unless the pattern is already compiled.
     pub(crate) fn charge_pattern_compilation(&mut self, pattern: &Pattern) -> Result<(), Fault> {
         let total = self.pattern_compile_work.saturating_add(pattern.setup_work() as u64);
         if total > PATTERN_COMPILE_LIMIT {
@@ -202,26 +221,28 @@ impl Run {
         Ok(())
     }
 
-    /// Counts memory that is about to be allocated and filled.
+    /// Counts memory that the caller is about to allocate, and the work of filling it. Fails if a
+    /// limit is exceeded.
     pub fn allocate(&mut self, bytes: usize) -> Result<(), Fault> {
         self.memory = self.memory.saturating_add(bytes);
         self.work(bytes / 8 + 20)?;
         if self.memory > MEMORY_LIMIT { Err(Fault::CostLimit) } else { Ok(()) }
     }
 
-    /// Number of characters of a text.
+    /// Returns the number of characters in `text`, and records the work of counting them.
     pub fn characters(&mut self, text: &str) -> Result<u64, Fault> {
         self.work(text.len() / 8)?;
         Ok(text.chars().count() as u64)
     }
 
-    /// Charges for reading a text `times` times.
+    /// Charges the cost of reading `text` as often as `times` specifies.
     pub fn read(&mut self, text: &str, times: f64) -> Result<(), Fault> {
         let characters = self.characters(text)?;
         self.charge(scale_rounding_up(characters, CHARACTER_COST * times))
     }
 
-    /// A regular expression that is not a literal.
+    /// Compiles a regular expression that is known only at run time, and counts the work. The last
+    /// few patterns are cached for the rest of the evaluation.
     pub(crate) fn compile_dynamic_pattern(&mut self, source: &str) -> Result<Arc<Pattern>, Fault> {
         self.work(source.len() / 16)?;
         if let Some((_, pattern)) =
@@ -229,7 +250,7 @@ impl Run {
         {
             return Ok(Arc::clone(pattern));
         }
-        // Compiling takes much longer than applying.
+        // Compiling a pattern takes much longer than searching with it.
         self.work(50_000 + source.len() * 2_000)?;
         let pattern = Pattern::sized(source).map_err(Fault::new)?;
         self.work(pattern.states() * 1_000)?;

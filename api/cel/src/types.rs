@@ -1,7 +1,7 @@
-//! Types that expressions are checked with, and the declared types of data.
+//! The types that the type checker uses, and the declarations of input data.
 //!
-//! A [`Decl`] describes JSON data: its type, its fields, and how large it can be. The
-//! sizes bound the cost of an expression before it runs.
+//! A [`Decl`] describes JSON data: its type, its fields and its maximum size. The maximum sizes
+//! make it possible to estimate the cost of an expression before it runs.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -10,63 +10,64 @@ use std::sync::{Arc, LazyLock};
 /// Static type of an expression.
 #[derive(Debug, Clone)]
 pub enum Type {
-    /// Known only when the expression runs.
+    /// A dynamic type, which is known only when the expression runs.
     Dyn,
-    /// `null`
+    /// The type of `null`.
     Null,
-    /// `bool`
+    /// CEL's type `bool`.
     Bool,
-    /// `int`
+    /// CEL's type `int`.
     Int,
-    /// `uint`
+    /// CEL's type `uint`.
     Uint,
-    /// `double`
+    /// CEL's type `double`.
     Double,
-    /// `string`
+    /// CEL's type `string`.
     Text,
-    /// `bytes`
+    /// CEL's type `bytes`.
     Bytes,
-    /// `google.protobuf.Duration`
+    /// CEL's type `google.protobuf.Duration`.
     Duration,
-    /// `google.protobuf.Timestamp`
+    /// CEL's type `google.protobuf.Timestamp`.
     Timestamp,
-    /// The type of a type.
+    /// The type of a value that is itself a type, such as the result of `type(x)`.
     Type,
-    /// `list(T)`
+    /// CEL's type `list(T)`, with the type of the items.
     List(Arc<Type>),
-    /// `map(K, V)`
+    /// CEL's type `map(K, V)`, with the types of the keys and the values.
     Map(Arc<(Type, Type)>),
-    /// `optional_type(T)`
+    /// CEL's type `optional_type(T)`, with the type of the value that may be absent.
     Optional(Arc<Type>),
-    /// Data with declared fields.
+    /// A JSON object whose fields are declared.
     Object(Arc<Decl>),
-    /// Data whose fields have any types, such as the request of an admission policy. Fields
-    /// are found faster if they are sorted by name.
+    /// An object whose fields can have any CEL type, such as the variable `request` of an admission
+    /// policy. The type checker finds a field faster if the fields are sorted by name.
     Record(Arc<Vec<(String, Type)>>),
-    /// A type of a function library, such as `kubernetes.Quantity`.
+    /// A type that a function library defines, such as `kubernetes.Quantity`.
     Opaque(&'static str),
     /// A type that an expression constructs by name, such as `Object.spec`.
     Message(Arc<str>),
 }
 
 impl Type {
-    /// `list(item)`
+    /// Returns the type `list(item)`.
     pub fn list(item: Type) -> Type {
         Type::List(Arc::new(item))
     }
 
-    /// `map(key, value)`
+    /// Returns the type `map(key, value)`.
     pub fn map(key: Type, value: Type) -> Type {
         Type::Map(Arc::new((key, value)))
     }
 
-    /// `optional_type(inner)`
+    /// Returns the type `optional_type(inner)`.
     pub fn optional(inner: Type) -> Type {
         Type::Optional(Arc::new(inner))
     }
 
-    /// Whether a value of this type can stand where `self` and `other` must be the
-    /// same. `null` stands for any object; dynamic types are checked at run time.
+    /// Whether `self` and `other` are compatible where an expression needs two values of the same
+    /// type. `null` is compatible with every object type. A dynamic type is compatible with all
+    /// types, because it is checked at run time.
     pub fn accepts(&self, other: &Type) -> bool {
         match (self, other) {
             (Type::Dyn, _) | (_, Type::Dyn) => true,
@@ -91,7 +92,8 @@ impl Type {
         }
     }
 
-    /// Whether the type, written out, has no more parts than are `parts_left`.
+    /// Whether the type consists of at most `parts_left` parts. For example, `list(int)` has two
+    /// parts. The counted parts are subtracted from `parts_left`.
     pub(crate) fn fits_within_parts(&self, parts_left: &mut usize) -> bool {
         let parts = if let Type::Message(name) = self { 1 + name.len() / 16 } else { 1 };
         let Some(remaining) = parts_left.checked_sub(parts) else { return false };
@@ -105,7 +107,7 @@ impl Type {
         }
     }
 
-    /// Whether values have a fixed size.
+    /// Whether all values of this type have the same, fixed size.
     pub(crate) fn is_scalar(&self) -> bool {
         match self {
             Type::Bool
@@ -148,21 +150,21 @@ impl fmt::Display for Type {
 /// Declared type of a piece of JSON data.
 #[derive(Debug)]
 pub struct Decl {
-    /// Shape of the data.
+    /// The kind of the data, such as a string or a list.
     pub kind: DeclKind,
-    /// Most characters, bytes, items or entries that the data can have; 0 for
-    /// scalars and objects.
+    /// The maximum number of characters, bytes, items or entries that the data can have. It is 0
+    /// for scalars and objects.
     pub max_size: u64,
-    /// Fewest bytes of JSON that the data can take.
+    /// The minimum number of bytes that the data takes when it is written as JSON.
     pub min_bytes: u64,
 }
 
-/// Shapes of declared data.
+/// The kinds of JSON data that can be declared.
 #[derive(Debug)]
 pub enum DeclKind {
-    /// Any JSON; typed by what it holds.
+    /// Any JSON value. Its CEL type depends on the actual value.
     Any,
-    /// `true` or `false`
+    /// A boolean, which is `true` or `false`.
     Bool,
     /// An integer.
     Int,
@@ -170,7 +172,7 @@ pub enum DeclKind {
     Double,
     /// A string.
     Text,
-    /// Base64.
+    /// Bytes, which JSON contains as a base64 string.
     Bytes,
     /// A duration such as `1h2m`.
     Duration,
@@ -178,60 +180,63 @@ pub enum DeclKind {
     Timestamp,
     /// An array.
     List(ListDecl),
-    /// An object with any keys.
+    /// A JSON object with arbitrary keys, whose values all have this declared type.
     Map(Arc<Decl>),
     /// An object with declared fields.
     Object(ObjectDecl),
 }
 
-/// Items of a declared list, and what makes two lists equal.
+/// The declaration of a list: the type of its items, and whether their order matters.
 #[derive(Debug)]
 pub struct ListDecl {
     /// Type of each item.
     pub items: Arc<Decl>,
-    /// Meaning of the items' order.
+    /// Whether the order of the items matters when two lists are compared or concatenated.
     pub order: ListOrder,
 }
 
-/// `x-kubernetes-list-type`
+/// The list type from a schema's `x-kubernetes-list-type`. It decides whether the order of a list's
+/// items matters.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ListOrder {
-    /// `atomic`: the order counts.
+    /// The list type `atomic`, in which the order of the items matters.
     Atomic,
-    /// `set`: the order does not count.
+    /// The list type `set`, in which the order of the items does not matter.
     Set,
-    /// `map`: items are identified by the values of these fields.
+    /// The list type `map`, in which each item is identified by the values of these key fields.
     Map(Vec<String>),
 }
 
 /// Fields of a declared object.
 #[derive(Debug, Default)]
 pub struct ObjectDecl {
-    /// Name in error messages.
+    /// The name of the object's type, as error messages show it.
     pub name: String,
-    /// Fields by the name that expressions use; see [`escape`].
+    /// The object's fields, by the name that expressions use. [`escape`] derives that name from the
+    /// name in the JSON.
     pub fields: BTreeMap<String, FieldDecl>,
 }
 
 /// A declared field.
 #[derive(Debug, Clone)]
 pub struct FieldDecl {
-    /// Name in the JSON.
+    /// The field's name in the JSON, without CEL's escaping.
     pub json_name: String,
-    /// Its type.
+    /// The declared type of the field.
     pub decl: Arc<Decl>,
 }
 
-/// Any JSON without a known size.
+/// The declaration for JSON data whose type and size are unknown.
 pub static ANY: LazyLock<Arc<Decl>> =
     LazyLock::new(|| Arc::new(Decl { kind: DeclKind::Any, max_size: 0, min_bytes: 1 }));
 
-/// Keys of maps. Upstream bounds their size by 0, so that comparing them is free.
+/// The declaration for the keys of maps. Kubernetes assumes that a key has the size 0, so the
+/// estimated cost of comparing keys is 0.
 pub(crate) static MAP_KEY_DECL: LazyLock<Arc<Decl>> =
     LazyLock::new(|| Arc::new(Decl { kind: DeclKind::Text, max_size: 0, min_bytes: 2 }));
 
 impl Decl {
-    /// The type that expressions see.
+    /// Returns the CEL type that this data has in expressions.
     pub fn ty(self: &Arc<Self>) -> Type {
         match &self.kind {
             DeclKind::Any => Type::Dyn,
@@ -255,7 +260,8 @@ impl Decl {
         }
     }
 
-    /// The declared field that expressions call `name`.
+    /// Returns the declared field that expressions refer to as `name`, or `None` if there is no
+    /// such field.
     pub fn field(&self, name: &str) -> Option<&FieldDecl> {
         let DeclKind::Object(ObjectDecl { fields, .. }) = &self.kind else { return None };
         if let Some(field) = fields.get(name) {
@@ -265,7 +271,8 @@ impl Decl {
         fields.get(&format!("__{name}__")).filter(|field| field.json_name == name)
     }
 
-    /// The type of a list's items or a map's values.
+    /// Returns the declared type of a list's items or of a map's values. Returns `None` for other
+    /// kinds of data.
     pub fn element(&self) -> Option<&Arc<Decl>> {
         match &self.kind {
             DeclKind::List(list) => Some(&list.items),
@@ -274,11 +281,12 @@ impl Decl {
         }
     }
 
-    /// The type of an object's field with this name in the JSON; `Any` if there is none.
+    /// Returns the declared type of the value that a JSON object has under `key`. Returns `ANY` if
+    /// that value is not declared.
     pub(crate) fn decl_for_json_key(&self, key: &str) -> &Decl {
         match &self.kind {
             DeclKind::Map(values) => values,
-            // Most names are written the same way in expressions.
+            // Most field names need no escaping, so first look up the key as it is.
             DeclKind::Object(object) => match object.fields.get(key) {
                 Some(field) if field.json_name == key => &field.decl,
                 _ => escape(key)
@@ -290,11 +298,11 @@ impl Decl {
     }
 }
 
-/// Words of the language that a field has to be escaped for.
+/// CEL's keywords. A field whose name is a keyword must be escaped in expressions.
 const KEYWORDS: [&str; 4] = ["true", "false", "null", "in"];
 
-/// The name by which expressions select a JSON field: `foo-bar` is `foo__dash__bar`.
-/// `None` for names that cannot be written.
+/// Returns the name that expressions use for a JSON field. For example, `foo-bar` becomes
+/// `foo__dash__bar`. Returns `None` if the name cannot be escaped.
 pub fn escape(name: &str) -> Option<String> {
     if name.is_empty() || name.starts_with(|c: char| c.is_ascii_digit()) {
         return None;

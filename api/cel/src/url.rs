@@ -1,12 +1,15 @@
-//! URLs as Go's `net/url` reads them, with its messages.
+//! Parses URLs like Go's `net/url`, and reports the same error messages.
 //!
-//! Kubernetes checks a URL as the target of a request, which has no fragment: there `#` is
-//! a character of the host, the path or the query. It then splits it as a reference.
+//! Kubernetes parses a URL in two steps. First it validates the URL as the target of an HTTP
+//! request. Such a target has no fragment, so `#` counts as part of the host, the path or the
+//! query. Then Kubernetes splits the URL into its parts as a URI reference, which may have a
+//! fragment.
 
 use std::fmt::Write as _;
 use std::net::Ipv6Addr;
 
-/// Checks an absolute URL or path, as `isURL` and the format `uri` do.
+/// Checks that `text` is an absolute URL or an absolute path. The CEL function `isURL` and the
+/// schema format `uri` use this check.
 pub fn check_request_uri(text: &str) -> Result<(), String> {
     Url::split_into_parts(text, UrlForm::Request)
         .map(drop)
@@ -17,14 +20,14 @@ pub fn check_request_uri(text: &str) -> Result<(), String> {
 #[derive(Debug, PartialEq)]
 pub(crate) struct Url {
     pub(crate) scheme: String,
-    /// Host and port.
+    /// The host name, followed by the port if the URL has one.
     pub(crate) host: String,
-    /// The path, with everything escaped that has to be.
+    /// The path, with special characters percent-encoded.
     pub(crate) path: String,
     pub(crate) query: String,
 }
 
-/// The fault in a URL.
+/// The reason why a URL is invalid.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum UrlError {
     #[error("{0}")]
@@ -37,7 +40,8 @@ pub(crate) enum UrlError {
     HostCharacter(char),
 }
 
-/// `//a/b` is a path in a request, and has a host in a reference.
+/// The two ways to parse a URL: as the target of an HTTP request, or as a URI reference. For
+/// example, `//a/b` is only a path in a request, but has the host `a` in a reference.
 #[derive(PartialEq)]
 enum UrlForm {
     Request,
@@ -53,7 +57,8 @@ impl Url {
         Url::split_into_parts(url, UrlForm::Reference).map_err(|why| url_error_message(text, why))
     }
 
-    /// Host name without brackets, and port.
+    /// Returns the host name and the port. An IPv6 address loses its brackets, and a missing port
+    /// is an empty string.
     pub(crate) fn hostname_and_port(&self) -> (&str, &str) {
         let (name, port) = match self.host.rsplit_once(':') {
             Some((name, port)) if port.bytes().all(|b| b.is_ascii_digit()) => (name, port),
@@ -77,7 +82,7 @@ impl Url {
         let (authority, path) = match rest.strip_prefix("//") {
             Some(after) if has_host => after.split_at(after.find('/').unwrap_or(after.len())),
             _ if rest.starts_with('/') || text == "*" => ("", rest),
-            // `mailto:a` has no path.
+            // A URL such as `mailto:a` has a scheme, but no host and no path.
             _ if !scheme.is_empty() => ("", ""),
             _ if text.is_empty() => return Err(UrlError::Syntax("empty url")),
             _ => return Err(UrlError::Syntax("invalid URI for request")),
@@ -94,7 +99,8 @@ impl Url {
     }
 }
 
-/// Decodes `%41` and its like, of the bytes that may be escaped.
+/// Decodes percent escapes such as `%41`. Fails if an escape is malformed, or if `may_be_escaped`
+/// returns false for the decoded byte.
 pub(crate) fn percent_decode(
     text: &str,
     may_be_escaped: fn(u8) -> bool,
@@ -122,7 +128,8 @@ fn is_valid_scheme(text: &str) -> bool {
         && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"+-.".contains(&byte))
 }
 
-/// Whether a byte needs no escape in any part of a URL, or is one of `also_allowed`.
+/// Whether `byte` may appear in a URL without percent-encoding. `also_allowed` lists further bytes
+/// that are allowed in the part of the URL that is being checked.
 fn is_allowed_unescaped(byte: u8, also_allowed: &[u8]) -> bool {
     byte.is_ascii_alphanumeric() || b"-._~$&+,:;=".contains(&byte) || also_allowed.contains(&byte)
 }
@@ -131,7 +138,7 @@ fn is_allowed_in_host(byte: u8) -> bool {
     is_allowed_unescaped(byte, b"!'()*%[]<>\"")
 }
 
-/// Checks and decodes a host with its port.
+/// Validates the `host:port` part of a URL, and decodes its percent escapes.
 fn parse_host_and_port(host: &str) -> Result<String, UrlError> {
     let bracketed = host.rsplit_once('[').map(|(_, rest)| rest);
     let (name, port) = match bracketed {
@@ -157,7 +164,8 @@ fn parse_host_and_port(host: &str) -> Result<String, UrlError> {
     Ok(format!("[{address}{}]{port}", String::from_utf8_lossy(&zone)))
 }
 
-/// A path as it was written. If it lacks an escape, all of it is encoded anew.
+/// Returns the path unchanged if it is correctly percent-encoded. If any character lacks its
+/// escape, the whole path is decoded and encoded again.
 fn percent_encoded_path(path: &str) -> Result<String, UrlError> {
     let decoded = percent_decode(path, |_| true)?;
     if path.bytes().all(|byte| is_allowed_unescaped(byte, b"/@!'()*%[]")) {
@@ -178,7 +186,8 @@ fn percent_encoded_path(path: &str) -> Result<String, UrlError> {
 mod tests {
     use super::*;
 
-    /// The answers of kube-apiserver 1.34: `isURL`, and the parts or the error of `url`.
+    /// The expected values come from kube-apiserver 1.34. Each case has a text, the result of
+    /// `isURL(text)`, and the parts or the error that `url(text)` returns.
     #[test]
     fn urls_are_parsed_as_in_kubernetes() {
         let cases = [

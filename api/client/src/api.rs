@@ -14,7 +14,7 @@ use skiff_codec::{decode, encode};
 
 use crate::target::{BuiltRequest, ResourceNameFunctions, ResourceTarget};
 
-/// The objects of one kind, in one namespace or in all.
+/// A typed API client for the objects of one kind, either in one namespace or in all namespaces.
 pub struct Api<K> {
     pub(crate) target: Arc<ResourceTarget>,
     object_type: PhantomData<fn() -> K>,
@@ -27,17 +27,19 @@ impl<K> Clone for Api<K> {
 }
 
 impl<K: Resource<DynamicType = ()>> Api<K> {
-    /// The objects of all namespaces, or of a cluster-scoped kind.
+    /// Creates a client for the objects in all namespaces, or for the objects of a cluster-scoped
+    /// kind.
     pub fn all(client: Client) -> Self {
         Self::from_static_type(client, None)
     }
 
-    /// The objects of one namespace.
+    /// Creates a client for the objects in one namespace.
     pub fn namespaced(client: Client, namespace: &str) -> Self {
         Self::from_static_type(client, Some(namespace))
     }
 
-    /// The objects of one namespace, or of all if `namespace` is empty.
+    /// Creates a client for the objects in `namespace`, or in all namespaces if `namespace` is
+    /// empty.
     pub fn within(client: Client, namespace: &str) -> Self {
         if namespace.is_empty() { Self::all(client) } else { Self::namespaced(client, namespace) }
     }
@@ -50,15 +52,16 @@ impl<K: Resource<DynamicType = ()>> Api<K> {
 }
 
 impl Api<Value> {
-    /// The objects of all namespaces as JSON, for callers that keep only a few fields.
+    /// Creates a client that returns the objects of all namespaces as untyped JSON. This is for
+    /// callers that keep only a few fields of each object.
     pub fn json(client: Client, resource: ApiResource) -> Self {
         Self::from_target(ResourceTarget::new(client, resource, None))
     }
 }
 
 impl<K> Api<K> {
-    /// The objects of a resource without a type of its own, in one namespace, or in all
-    /// if `namespace` is empty.
+    /// Creates a client for a resource that has no dedicated Rust type. The client covers
+    /// `namespace`, or all namespaces if `namespace` is empty.
     pub fn of_resource(
         client: Client,
         group: &str,
@@ -72,7 +75,7 @@ impl<K> Api<K> {
         Self::from_target(ResourceTarget::new(client, resource, namespace))
     }
 
-    /// Converts to `kube`'s API for untyped objects.
+    /// Converts this client into the `kube` crate's client for untyped objects.
     pub fn into_untyped(self) -> kube::Api<DynamicObject> {
         self.target.to_kube_api()
     }
@@ -89,7 +92,8 @@ impl<K> Api<K> {
         self.target.send(request)
     }
 
-    /// Creates an object and returns only its metadata, for callers that have the rest.
+    /// Creates an object, and returns only the metadata of the created object. This is for callers
+    /// that already know the rest of the object.
     pub async fn create_for_metadata(&self, params: &PostParams, object: &K) -> Result<ObjectMeta>
     where
         K: Serialize,
@@ -98,8 +102,8 @@ impl<K> Api<K> {
         self.target.send_for_metadata(request).await
     }
 
-    /// Patches the status and returns only the object's metadata, for callers that
-    /// have the rest.
+    /// Patches an object's status, and returns only the metadata of the patched object. This is for
+    /// callers that already know the rest of the object.
     pub async fn patch_status_for_metadata(
         &self,
         name: &str,
@@ -117,13 +121,13 @@ impl<K> Api<K> {
 }
 
 impl<K: DeserializeOwned> Api<K> {
-    /// Reads the object of this name.
+    /// Reads the object with this name.
     pub async fn get(&self, name: &str) -> Result<K> {
         let request = self.request_builder().get(name, &GetParams::default());
         decode_without_managed_fields(self.send(request).await?)
     }
 
-    /// Reads the object of this name, if it exists.
+    /// Reads the object with this name. Returns `None` if the object does not exist.
     pub async fn get_opt(&self, name: &str) -> Result<Option<K>> {
         match self.get(name).await {
             Ok(object) => Ok(Some(object)),
@@ -159,7 +163,7 @@ impl<K: DeserializeOwned> Api<K> {
         decode_without_managed_fields(self.send(request).await?)
     }
 
-    /// Replaces the status.
+    /// Replaces the status of an object.
     pub async fn replace_status(&self, name: &str, params: &PostParams, object: &K) -> Result<K>
     where
         K: Serialize,
@@ -167,7 +171,7 @@ impl<K: DeserializeOwned> Api<K> {
         self.replace_subresource("status", name, params, object).await
     }
 
-    /// Replaces a subresource.
+    /// Replaces a subresource of an object.
     pub async fn replace_subresource(
         &self,
         subresource: &str,
@@ -194,7 +198,7 @@ impl<K: DeserializeOwned> Api<K> {
         decode_without_managed_fields(self.send(request).await?)
     }
 
-    /// Patches the status.
+    /// Patches the status of an object.
     pub async fn patch_status(
         &self,
         name: &str,
@@ -205,7 +209,8 @@ impl<K: DeserializeOwned> Api<K> {
         decode_without_managed_fields(self.send(request).await?)
     }
 
-    /// Posts to a subresource, which may respond with another kind.
+    /// Sends `object` to a subresource in a POST request. The response has the type `T`, which may
+    /// be a different kind than `K`.
     pub async fn create_subresource<T: DeserializeOwned>(
         &self,
         subresource: &str,

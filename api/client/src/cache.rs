@@ -1,5 +1,11 @@
-//! Watch cache: the objects of one kind by namespace and name, each reduced to the part
-//! that its user needs. A [`Reflector`](crate::Reflector) feeds it.
+//! A simple cache: a local copy of the objects of one kind.
+//!
+//! A component reads the same objects again and again, and a request to the API server for each
+//! read would be slow. The component therefore keeps the objects in memory, and a
+//! [`Reflector`](crate::Reflector) delivers each change.
+//!
+//! To save memory, the cache stores only the part of each object that the component needs. This
+//! part is called the *projection* of the object.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -9,12 +15,16 @@ use kube::core::ObjectMeta;
 
 use crate::Change;
 
-/// Projections `V` of watched objects.
+/// A local copy of watched objects. `V` is the projection, which is the part of each object that
+/// the cache stores.
 #[derive(Debug)]
 pub struct Cache<V> {
+    /// The projections that readers see, by the namespace and name of their object.
     objects: BTreeMap<Key, V>,
-    /// The running list. Readers see the earlier objects until it is complete.
+    /// The projections from the list that is in progress, if there is such a list. They replace
+    /// `objects` when the list is complete.
     listing: Option<BTreeMap<Key, V>>,
+    /// Whether the first list is complete.
     is_synced: bool,
 }
 
@@ -25,10 +35,11 @@ impl<V> Default for Cache<V> {
 }
 
 impl<V: PartialEq> Cache<V> {
-    /// Applies a change. An object that `project` turns into `None` is not kept.
+    /// Applies a change to the cache. `project` extracts the part of an object that the cache
+    /// stores. If `project` returns `None`, the object is left out of the cache.
     ///
-    /// Returns whether readers should look again: after a change of a projection, and at the
-    /// end of a list, but not during it.
+    /// Returns `true` if readers should read the cache again, because a projection has changed or a
+    /// list is complete. Returns `false` while a list is in progress.
     pub fn apply<K: Resource>(
         &mut self,
         change: Change<K>,
@@ -72,34 +83,37 @@ impl<V: PartialEq> Cache<V> {
         has_changed && !is_listing
     }
 
-    /// The objects; `None` before the first complete list.
+    /// Returns the cached objects by key, or `None` if the first list is not complete yet.
     pub fn objects(&self) -> Option<&BTreeMap<Key, V>> {
         self.is_synced.then_some(&self.objects)
     }
 
-    /// The objects in the order of their keys; none before the first complete list.
+    /// Iterates over the cached objects in the order of their keys. The iterator is empty until the
+    /// first list is complete.
     pub fn values(&self) -> impl Iterator<Item = &V> {
         self.objects().into_iter().flat_map(BTreeMap::values)
     }
 }
 
-/// Names an object of a kind that the context implies. Ordered by namespace first, so that
-/// the objects of one namespace are a range.
+/// The namespace and name that identify an object. The key does not include the object's kind.
+///
+/// Keys are sorted by namespace first, so that the objects of one namespace are next to each other
+/// in a sorted map.
 #[derive(Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Key {
-    /// The namespace, empty for cluster-scoped objects.
+    /// The object's namespace. It is empty for a cluster-scoped object.
     pub namespace: String,
-    /// The name.
+    /// The object's name.
     pub name: String,
 }
 
 impl Key {
-    /// The key of `namespace` and `name`.
+    /// Creates a key from a namespace and a name.
     pub fn new(namespace: &str, name: &str) -> Self {
         Self { namespace: namespace.to_owned(), name: name.to_owned() }
     }
 
-    /// The key of the object that carries `meta`.
+    /// Returns the key of the object that has this metadata.
     pub fn of(meta: &ObjectMeta) -> Self {
         Self {
             namespace: meta.namespace.clone().unwrap_or_default(),
@@ -107,7 +121,7 @@ impl Key {
         }
     }
 
-    /// The key of an object.
+    /// Returns the key of an object.
     pub fn of_object<K: Resource>(object: &K) -> Self {
         Self::of(object.meta())
     }
@@ -144,7 +158,8 @@ mod tests {
     fn a_part_of_a_list_is_not_shown() {
         let listed = || Change::Listed([].into());
         let mut cache = Cache::default();
-        // An endpoint moves from `a` to `z`. Readers must see it all the time.
+        // An endpoint moves from the object `a` to the object `z` between two lists. After the
+        // first list, readers must see exactly one endpoint at every step.
         let steps = [
             (Change::Listing, None, 0),
             (put_node("a"), Some(()), 0),

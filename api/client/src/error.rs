@@ -1,9 +1,10 @@
-//! Formats errors for users and logs, and recognizes a namespace that is being deleted.
+//! Formats errors for users and logs, and recognizes the error that means that a namespace is being
+//! deleted.
 
 use std::error::Error;
 
-/// An error with its causes, on one line. An error from the API server is reduced
-/// to the server's message.
+/// Formats an error and all its causes on one line. For an error from the API server, only the
+/// server's message is shown.
 pub fn chain(error: &(dyn Error + 'static)) -> String {
     let mut text = String::new();
     let mut next = Some(error);
@@ -21,7 +22,8 @@ pub fn chain(error: &(dyn Error + 'static)) -> String {
     text
 }
 
-/// Whether the object's namespace is being deleted, so that nothing new may enter it.
+/// Whether the API server rejected a request because the namespace is being deleted. No new objects
+/// can be created in such a namespace.
 pub fn is_namespace_terminating(error: &kube::Error) -> bool {
     let kube::Error::Api(status) = error else { return false };
     let mut causes = status.details.iter().flat_map(|details| &details.causes);

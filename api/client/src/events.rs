@@ -1,14 +1,15 @@
 //! Event recorder: writes the Events that `kubectl describe` shows.
 //!
-//! Recording never blocks: it puts the event into a bounded queue, which one task sends.
-//! An event that repeats within ten minutes increments the count of the first one, so a
-//! crash loop is one Event. Events only inform people, so one that is lost because the queue
-//! is full or the server refuses it is only logged.
+//! Recording never blocks. It puts the event into a bounded queue, and one task sends the queued
+//! events to the API server. If an event repeats within ten minutes, the count of the first Event
+//! is incremented, so that a crash loop produces only one Event. An event is lost if the queue is
+//! full or the server rejects it. Such a loss is only logged, because Events only inform people.
 //!
-//! The rate limit is client-go's, but applies to each reason of an object: a burst of
-//! `SuccessfulCreate` must not hide the `FailedCreate` that follows.
+//! The rate limit has the same values as in client-go, but applies separately to each reason of an
+//! object. Otherwise a burst of `SuccessfulCreate` could hide the `FailedCreate` that follows.
 //!
-//! Left out: client-go's retries, and its combination of events with different messages.
+//! Unlike client-go, the recorder does not retry, and does not combine events with different
+//! messages.
 
 use std::borrow::Cow;
 use std::collections::HashMap;
@@ -28,22 +29,25 @@ use tracing::{debug, warn};
 
 use crate::{Api, chain, is_namespace_terminating};
 
-/// Time within which a repeat increments the count; a later one is a new Event.
+/// If an event repeats within this time, the count of the existing Event is incremented. A later
+/// repeat creates a new Event.
 const SERIES_WINDOW: Duration = Duration::from_secs(600);
-/// Number of distinct events, and of token buckets, that are remembered.
+/// The maximum number of distinct events that the recorder remembers. The same limit applies to the
+/// token buckets of the rate limit.
 const MAX_REMEMBERED: usize = 4096;
-/// Number of events of one object and reason in a burst, and the time until one more may follow.
+/// The number of events with the same object and reason that the rate limit allows in a burst.
 const BURST_SIZE: u64 = 25;
+/// After a burst, the rate limit allows one more event each time that this interval has passed.
 const REFILL_INTERVAL: Duration = Duration::from_secs(300);
-/// Greatest length of a note in bytes, which `events.k8s.io` enforces.
+/// The maximum length of an Event's `note` in bytes. The API `events.k8s.io` enforces this limit.
 const MAX_NOTE_BYTES: usize = 1024;
 
-/// Type of an event.
+/// The severity of an event, which becomes the field `type` of the Event object.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Severity {
-    /// Ordinary progress.
+    /// The event reports ordinary progress.
     Normal,
-    /// A problem that a person should look at.
+    /// The event reports a problem that a person should look at.
     Warning,
 }
 
@@ -51,26 +55,28 @@ pub enum Severity {
 pub struct Event {
     /// The reporting component, such as `kubelet`.
     pub component: &'static str,
-    /// The object.
+    /// The object that the event is about.
     pub regarding: ObjectReference,
-    /// The event's type.
+    /// Whether the event is normal or a warning.
     pub severity: Severity,
-    /// The reason for programs, one word.
+    /// A machine-readable reason of one word, such as `FailedCreate`.
     pub reason: Cow<'static, str>,
-    /// The reason for people.
+    /// The explanation for human readers.
     pub message: String,
-    /// The component's action, and a second object that it concerns. An event with one is
-    /// written to `events.k8s.io`, as the scheduler's are, and its repeats are not counted.
+    /// The action that the component took, and optionally a second object that the action concerns.
+    /// An event with an action is written to the API `events.k8s.io`, like the scheduler's events.
+    /// Repeats of such an event are not merged into one Event with a count.
     pub action: Option<(&'static str, Option<Box<ObjectReference>>)>,
 }
 
 /// Settings of a [`Recorder`].
 pub struct RecorderOptions {
-    /// Number of events that may wait. Further ones are dropped.
+    /// The maximum number of events that may wait to be written. Further events are dropped.
     pub queue: usize,
     /// The node that reports the events.
     pub host: Option<String>,
-    /// Whether events are limited for each object and reason, so that no loop floods the store.
+    /// Whether a rate limit applies to the events of each object and reason, so that a fast loop
+    /// cannot flood the store.
     pub is_rate_limited: bool,
     /// Whether a failed write is logged as a warning.
     pub warns: bool,
@@ -82,12 +88,14 @@ impl Default for RecorderOptions {
     }
 }
 
-/// Queues events and returns at once. Cheap to clone.
+/// Records events by putting them into a queue, so that the caller never waits. A recorder is cheap
+/// to clone.
 #[derive(Clone)]
 pub struct Recorder(mpsc::Sender<(Event, Timestamp)>);
 
 impl Recorder {
-    /// A recorder, and the task that writes its events.
+    /// Returns a recorder, and the task that writes its events to the API server. The caller must
+    /// run that task.
     pub fn new(client: Client, options: RecorderOptions) -> (Self, impl Future<Output = ()>) {
         let (events_tx, mut events_rx) = mpsc::channel(options.queue);
         let mut writer = EventWriter {
@@ -102,11 +110,11 @@ impl Recorder {
                 writer.write_unless_rate_limited(&event, time).await;
             }
         };
-        // Boxed, or each crate that runs it would compile it again.
+        // Box the future, because otherwise each crate that runs it would compile its code again.
         (Self(events_tx), write.boxed())
     }
 
-    /// A recorder that drops its events; for tests.
+    /// Returns a recorder for tests, which drops all events.
     pub fn silent() -> Self {
         Self(mpsc::channel(1).0)
     }
@@ -135,8 +143,8 @@ impl Recorder {
     }
 }
 
-/// Remembers events and objects by their hashes: the texts would take most of an agent's
-/// memory.
+/// Writes queued events to the API server. It remembers earlier events and objects only by their
+/// hashes, because their full texts would take most of an agent's memory.
 struct EventWriter {
     client: Client,
     options: RecorderOptions,
@@ -145,14 +153,14 @@ struct EventWriter {
     token_buckets: HashMap<u64, TokenBucket>,
 }
 
-/// A written Event and its repeats.
+/// An Event that was written to the API server, with the number of its occurrences so far.
 struct EventSeries {
     name: String,
     count: i32,
     last_seen: Instant,
 }
 
-/// Token bucket of one object and reason.
+/// The token bucket that limits the rate of events with the same object and reason.
 struct TokenBucket {
     tokens: u64,
     refilled_at: Instant,
@@ -175,6 +183,8 @@ impl EventWriter {
         }
     }
 
+    /// Takes a token from the bucket for the event's object and reason. Returns false if the bucket
+    /// is empty, in which case the event must be dropped.
     fn take_token(&mut self, event: &Event) -> bool {
         let now = Instant::now();
         make_room_for_entry(&mut self.token_buckets, |bucket| {
@@ -214,7 +224,7 @@ impl EventWriter {
             series.last_seen = Instant::now();
             let patch = Patch::Merge(json!({"count": series.count, "lastTimestamp": Time(time)}));
             match api.patch(&series.name, &PatchParams::default(), &patch).await {
-                // It has expired or was deleted: create a new one.
+                // The Event has expired or was deleted, so create a new Event below.
                 Err(kube::Error::Api(status)) if status.code == 404 => {}
                 patched => return patched.map(drop),
             }
@@ -228,7 +238,8 @@ impl EventWriter {
     }
 }
 
-/// Makes room for one more entry: removes those without further use, or else all.
+/// If the map is full, makes room for one more entry. It first removes the entries that are no
+/// longer needed. If the map is still full, it removes all entries.
 fn make_room_for_entry<V>(remembered: &mut HashMap<u64, V>, is_needed: impl Fn(&V) -> bool) {
     if remembered.len() >= MAX_REMEMBERED {
         remembered.retain(|_, entry| is_needed(entry));
@@ -238,37 +249,43 @@ fn make_room_for_entry<V>(remembered: &mut HashMap<u64, V>, is_needed: impl Fn(&
     }
 }
 
-/// The end of an Event's name, as upstream.
+/// Returns the suffix for an Event's name. As in Kubernetes, the suffix is the time in nanoseconds,
+/// in hexadecimal.
 fn event_name_suffix(time: Timestamp) -> String {
     format!("{:x}", time.as_nanosecond())
 }
 
 impl Event {
-    /// The object for a writer that reports a state and retries. Its name ends in `hash`, so the
-    /// API server refuses a repeat, also by another process.
+    /// Builds an Event object whose name ends in `hash`, for a caller that writes the Event itself
+    /// and may retry. The fixed name makes the API server reject a duplicate, even if another
+    /// process sends it.
     pub fn unique(&self, hash: &str, time: Timestamp) -> Value {
         json!(self.to_core_event(self.name_with_suffix(hash), time, &None))
     }
 
-    /// Equal for repeats, also if the object has another revision by then.
+    /// Returns a hash that is the same for all repeats of an event, even if the object's
+    /// `resourceVersion` has changed between them.
     fn series_key(&self, hasher: &RandomState) -> u64 {
         let ObjectReference { kind, namespace, name, uid, field_path, .. } = &self.regarding;
         let object = (kind, namespace, name, uid, field_path);
         hasher.hash_one((object, self.component, self.severity, &self.reason, &self.message))
     }
 
-    /// Events about cluster-scoped objects live in `default`.
+    /// Returns the namespace in which the Event is stored. Events about cluster-scoped objects are
+    /// stored in `default`.
     fn namespace(&self) -> &str {
         self.regarding.namespace.as_deref().filter(|name| !name.is_empty()).unwrap_or("default")
     }
 
-    /// The object's name and a suffix, in at most 253 characters.
+    /// Builds the Event's name from the name of the affected object and `suffix`. The object's name
+    /// is shortened, so that the result has at most 253 characters.
     fn name_with_suffix(&self, suffix: &str) -> String {
         let object = format!("{:.230}", self.regarding.name.as_deref().unwrap_or_default());
         format!("{}.{suffix}", object.trim_end_matches(['.', '-']))
     }
 
-    /// The first Event of a series in the core API.
+    /// Builds an Event of the core API (`v1`) for the first occurrence of this event, with a count
+    /// of 1.
     fn to_core_event(&self, name: String, time: Timestamp, host: &Option<String>) -> core::Event {
         let name = Some(name);
         let namespace = Some(self.namespace().to_owned());
@@ -289,7 +306,7 @@ impl Event {
         }
     }
 
-    /// The Event in `events.k8s.io`.
+    /// Builds an Event of the API `events.k8s.io/v1`, which includes the action.
     fn to_events_v1_json(&self, time: Timestamp) -> Value {
         let (action, related) = self.action.clone().unwrap_or_default();
         let name = self.name_with_suffix(&event_name_suffix(time));

@@ -1,30 +1,39 @@
-//! Kubernetes API client of all components. Callers get typed objects; inside, all
-//! kinds share one path over JSON.
+//! The Kubernetes API client that all of Skiff's components use.
 //!
-//! `kube` compiles everything between the socket and the object (JSON parser,
-//! lists, watches, events) for every kind and every crate, which adds megabytes
-//! to the binary. Here only the last step converts an object to its type. The
-//! price is one more pass over each object, which only watches of pods avoid.
+//! Components such as the controllers, the scheduler and the agent share their state through the
+//! API server. Each component has to read and write objects, and to notice when objects change.
+//! This crate provides these operations on top of the `kube` crate.
 //!
-//! - [`Api`] has the calls of [`kube::Api`] that we use, with the same names,
-//!   parameters and errors; [`watch()`] is `kube`'s `watcher`, and also lists again after
-//!   a restore.
-//! - [`Reflector`] follows a watch through its lists and errors, and feeds a [`Cache`] or
-//!   another projection of the objects.
+//! # Contents
+//!
+//! - [`Api`] reads and writes objects. It has the methods of [`kube::Api`] that Skiff uses, with
+//!   the same names, parameters and errors.
+//! - [`watch()`] delivers each change of some objects as an event. It works like `kube`'s
+//!   `watcher`, but it also lists the objects again after the store was restored.
+//! - [`Reflector`] handles the lists and the errors of a watch. It keeps a [`Cache`], or any other
+//!   local copy of the objects, up to date.
 //! - [`Recorder`] writes Events.
-//! - [`chain`] formats errors.
-//! - [`connect`] makes a client over the network, given the cluster's CA, for
-//!   nodes and for the administrator on a control-plane node. [`on_lost_quorum`]
-//!   reports a server that lost its quorum.
-//! - [`failover`] leads each connection to a healthy master.
+//! - [`chain`] formats an error together with its causes.
+//! - [`connect`] creates a client that connects over the network and trusts the cluster's CA. Nodes
+//!   use such a client, and so does the administrator on a master.
+//! - [`on_lost_quorum`] reports that a server has lost its quorum.
+//! - [`failover`] directs each connection to a healthy master.
 //! - [`tunnel()`] copies bytes between two connections.
 //!
-//! Objects have no `metadata.managedFields`: nothing here reads them, they are
-//! often half of an object, and the API server keeps them when a write omits them.
+//! # Differences from `kube`
 //!
-//! Left out: objects whose kind is known only at run time, and metadata alone.
-//! `Api<DynamicObject>` and `PartialObjectMeta` of `kube` do that and are compiled
-//! only once.
+//! `kube` is generic from the socket to the object. Its JSON parser, lists, watches and events are
+//! therefore compiled again for every kind and in every crate, which adds megabytes to the binary.
+//! In this crate, all kinds share the same code, which works on JSON. Only the last step converts
+//! an object to its Rust type. The cost is that each object is processed one more time. Only
+//! watches of pods avoid this cost.
+//!
+//! The returned objects have no `metadata.managedFields`. No user of this crate reads that field,
+//! and it often makes up half of an object. The API server keeps the field when a write omits it.
+//!
+//! This crate has no `Api` for objects whose kind is known only at run time, or for metadata alone.
+//! Use `kube`'s `Api<DynamicObject>` and `PartialObjectMeta` in these cases, because they are
+//! compiled only once.
 
 mod api;
 mod cache;

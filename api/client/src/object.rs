@@ -1,8 +1,9 @@
-//! Untyped object of any kind, as received from a watch.
+//! An untyped object of any kind, as it is received from a watch.
 //!
-//! `kube`'s `DynamicObject` copies each object three times: into `serde`'s buffer
-//! because of its flattened fields, from there into typed metadata and a value,
-//! and back into one complete value.
+//! This type is used instead of `kube`'s `DynamicObject`, which would copy each object three times.
+//! Because of its flattened fields, a `DynamicObject` is first copied into `serde`'s buffer. From
+//! there it is copied into typed metadata and a JSON value, and finally back into one complete JSON
+//! value.
 
 use std::fmt;
 
@@ -11,11 +12,11 @@ use kube::core::ObjectMeta;
 use serde::de::{Deserialize, DeserializeSeed, Deserializer, IgnoredAny, MapAccess, Visitor};
 use serde_json::{Map, Value};
 
-/// An object without its managed fields.
+/// An API object as untyped JSON, without its `metadata.managedFields`.
 #[derive(Clone, Debug)]
 pub(crate) struct UntypedObject {
     value: Value,
-    /// Name and revision, the metadata that `kube` requires.
+    /// The object's name and `resourceVersion`, which are the only metadata that `kube` requires.
     meta: ObjectMeta,
 }
 
@@ -42,8 +43,8 @@ impl<'de> Deserialize<'de> for UntypedObject {
     }
 }
 
-/// Deserializes a JSON map without one key. Without a key it deserializes an
-/// object without the managed fields in its metadata.
+/// Deserializes a JSON map, and skips the key `omitted`. If `omitted` is `None`, the map is a whole
+/// API object, and the key `managedFields` inside its `metadata` is skipped.
 struct KeySkippingVisitor {
     omitted: Option<&'static str>,
 }
@@ -78,7 +79,8 @@ impl<'de> DeserializeSeed<'de> for KeySkippingVisitor {
     }
 }
 
-/// The items of a [`Resource`] whose kind is given at run time.
+/// Generates the associated types and functions of [`Resource`] for a type whose kind is known only
+/// at run time.
 macro_rules! untyped_resource {
     () => {
         type DynamicType = kube::core::ApiResource;

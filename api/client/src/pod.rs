@@ -1,12 +1,11 @@
-//! A pod as received from a watch.
+//! Parses the pods that a watch delivers.
 //!
-//! Most events of a cluster are those of pods, and several components read each of them. So
-//! pods are parsed straight into their type, without the tree of an [`Object`].
+//! Most watch events in a cluster are about pods, and several components read each of these events.
+//! So pods are parsed directly into the type `Pod`, without the intermediate JSON tree of an
+//! [`UntypedObject`].
 //!
-//! An event must have its `type` before its `object`, as API servers write it. Otherwise
-//! `serde` buffers the object, and its text is lost.
-//!
-//! [`Object`]: crate::object::Object
+//! In each watch event, the field `type` must come before `object`, which is the order that API
+//! servers use. Otherwise `serde` buffers the object, and the object's raw JSON text is lost.
 
 use k8s_openapi::api::core::v1::Pod;
 use kube::core::ObjectMeta;
@@ -15,7 +14,8 @@ use serde_json::value::RawValue;
 
 use crate::object::{UntypedObject, untyped_resource};
 
-/// A pod without its managed fields, or an object that is no valid pod.
+/// A pod from a watch, without its managed fields. If the JSON is not a valid pod, it is kept as an
+/// untyped object.
 #[derive(Clone, Debug)]
 pub(crate) enum WatchedPod {
     Valid(Box<Pod>),
@@ -24,7 +24,8 @@ pub(crate) enum WatchedPod {
 
 impl<'de> Deserialize<'de> for WatchedPod {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        // An error in the middle of the pod would end the watch.
+        // Read the raw JSON first and parse it separately, because a parse error in the middle of
+        // the stream would stop the watch.
         let text = Box::<RawValue>::deserialize(deserializer)?;
         match skiff_codec::parse_pod(text.get()) {
             Ok(pod) => Ok(Self::Valid(Box::new(pod))),

@@ -8,7 +8,8 @@ use hyper_util::rt::TokioIo;
 use tokio::net::TcpStream;
 use tower::{BoxError, ServiceExt as _};
 
-/// Connects to `server`, through the proxy if there is one. Errors leave its password out.
+/// Connects to `server`, through the proxy if there is one. Error messages never contain the
+/// proxy's password.
 pub(crate) async fn connect_via_optional_proxy(
     tcp: HttpConnector,
     proxy: Option<Intercept>,

@@ -1,9 +1,9 @@
-//! Detects a running server that has lost its quorum, or fails in another way.
+//! Detects an API server that is running, but has lost its quorum or fails in another way.
 //!
-//! Such a server still accepts connections, and its watches are silent, so its
-//! clients would stay connected until the partition ends. Only its responses
-//! reveal the state, so they are inspected here. The owner of the connection
-//! decides whether to close it.
+//! Such a server still accepts connections, and its watches just deliver no events. Its clients
+//! would therefore stay connected until the network partition ends. Only the server's responses
+//! reveal the problem, so this module inspects them. The owner of the connection then decides
+//! whether to close it.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -13,11 +13,12 @@ use kube::Client;
 use kube::client::Body;
 use kube::core::Status;
 
-/// The cause in such a response.
+/// The reason that appears in `details.causes` of a `Status` if the server has no quorum.
 const NO_QUORUM_CAUSE: &str = "NoQuorum";
 
-/// Wraps a client. If a response shows that another server might do better, `lost` is called
-/// with the local address of the connection. The caller still gets the response.
+/// Wraps a client so that it detects a failing server. If a response shows a failure that another
+/// server might not have, the wrapper calls `lost` with the local address of the connection. The
+/// caller still gets the response.
 pub fn on_lost_quorum(client: Client, lost: impl Fn(SocketAddr) + Send + Sync + 'static) -> Client {
     let lost = Arc::new(lost);
     let service = tower::service_fn(move |request: http::Request<Body>| {
@@ -42,16 +43,21 @@ pub fn on_lost_quorum(client: Client, lost: impl Fn(SocketAddr) + Send + Sync + 
     Client::new(service, "default")
 }
 
+/// Whether an error response shows a failure of this particular server, so that another server
+/// might succeed.
 fn is_server_specific_failure(code: u16, body: &[u8]) -> bool {
     match code {
         504 => reports_lost_quorum(body),
-        // A server with a wrong clock refuses good credentials. A webhook fails on all servers.
+        // Even a 401 can be the server's fault, because a server with a wrong clock rejects valid
+        // credentials. But a failing webhook affects all servers, so changing the server would not
+        // help.
         _ => !String::from_utf8_lossy(body).contains("webhook"),
     }
 }
 
 fn reports_lost_quorum(body: &[u8]) -> bool {
-    // Other requests time out, too, such as a list that waits for a revision.
+    // A request can also time out for other reasons, such as a list that waits for a revision. So
+    // check the cause in the response.
     let details = serde_json::from_slice::<Status>(body).ok().and_then(|status| status.details);
     details
         .is_some_and(|details| details.causes.iter().any(|cause| cause.reason == NO_QUORUM_CAUSE))

@@ -1,12 +1,19 @@
-//! List and watch: turns the events of a watch into changes to a copy of the objects.
+//! The reflector, which keeps a local copy of some objects up to date.
 //!
-//! Every component keeps its own projection of the objects that it watches: a [`Cache`], or
-//! a structure with more indexes. The reflector owns the rest: the progress of lists,
-//! errors, and pauses.
+//! A component needs the current state of many objects, but it cannot request all of them again and
+//! again. Instead it *lists* the objects once, and then *watches* them to receive each later
+//! change. If the watch cannot be continued, the objects have to be listed again. Each of these
+//! requests can fail.
 //!
-//! A watch that cannot be continued lists again. Only the end of a complete list removes
-//! the objects that are gone, so a copy is never half empty. A [`Cache`] shows a list when it
-//! is complete; a large copy is updated in place and needs only the keys of the list.
+//! The reflector handles the progress of lists, the errors and the pauses between attempts. The
+//! component only calls [`Reflector::next`] in a loop, and applies each [`Change`] to its copy. The
+//! copy can be a [`Cache`], or a structure with more indexes.
+//!
+//! An object may be deleted while no watch is running, so that no event reports the deletion. The
+//! component removes such an object only at the end of a complete list, and its copy is therefore
+//! never half empty. A [`Cache`] collects the whole list and then replaces its content. A large
+//! copy is updated in place instead, and needs only the keys of the list to find the deleted
+//! objects.
 //!
 //! [`Cache`]: crate::Cache
 
@@ -24,16 +31,18 @@ use tracing::debug;
 
 use crate::{Api, chain, watch};
 
-/// A change to a copy of the watched objects.
+/// A change that the caller must apply to its local copy of the watched objects.
 #[derive(Debug)]
 pub enum Change<K, Id = ()> {
-    /// A list follows. After a restore of the store it may have older revisions.
+    /// A list of all objects begins. If the store was restored from a backup, the listed objects
+    /// may have older revisions than the objects in the local copy.
     Listing,
-    /// The object was created, changed or listed.
+    /// The object was created or changed, or it is part of the current list.
     Put(K),
     /// The object was deleted.
     Delete(K),
-    /// The list is complete and had these keys. All other objects were deleted.
+    /// The list is complete, and contained the objects with these keys. Any other object in the
+    /// local copy has been deleted from the cluster.
     Listed(BTreeSet<Id>),
 }
 
@@ -81,7 +90,8 @@ struct ListRetry {
 }
 
 impl<K: Resource<DynamicType = ()> + DeserializeOwned + Send + 'static> Reflector<K> {
-    /// Follows the objects that `config` selects, with `kube`'s back-off after errors.
+    /// Creates a reflector for the objects that `config` selects. After an error, the watch waits
+    /// with `kube`'s default back-off.
     pub fn new(api: Api<K>, config: Config) -> Self {
         Self::over(&K::plural(&()), watch(api, config))
     }
@@ -298,8 +308,10 @@ impl<K, Id: Ord> Reflector<K, Id> {
     }
 }
 
-/// Logs a watch's errors as warnings of the calling module, so that its log filter applies.
-/// One watch of a component is enough to show an outage.
+/// Creates a function for [`Reflector::logging`] that logs the errors of a watch as warnings.
+///
+/// This is a macro so that the warnings belong to the calling module, and that module's log filter
+/// applies. To make an outage visible, it is enough that one watch of a component logs warnings.
 #[macro_export]
 macro_rules! warnings {
     () => {
@@ -307,19 +319,23 @@ macro_rules! warnings {
     };
 }
 
-/// Delays between attempts to watch, which double up to a limit.
+/// An exponential back-off for a watch. The delay doubles after each failed attempt, up to a limit.
 #[derive(Debug, Clone, Copy)]
 pub struct Delays {
+    /// The delay after the first failure.
     first: Duration,
+    /// The upper limit of the delay.
     longest: Duration,
+    /// The delay that the next failure will cause.
     next: Duration,
 }
 
 impl Delays {
-    /// Always one second, for watches whose delay costs requests or holds up pods.
+    /// A constant delay of one second. Use it for watches where a longer delay would make requests
+    /// fail or keep pods waiting.
     pub const ONE_SECOND: Self = Self::new(Duration::from_secs(1), Duration::from_secs(1));
 
-    /// Delays from `first` to `longest`.
+    /// Creates a back-off that starts at `first` and doubles until it reaches `longest`.
     pub const fn new(first: Duration, longest: Duration) -> Self {
         Self { first, longest, next: first }
     }
@@ -347,7 +363,8 @@ mod tests {
 
     use super::*;
 
-    /// A list that fails after `a`, and a complete one of `b`.
+    /// Returns a reflector whose first list fails after the object `a`. Its second list succeeds
+    /// and contains only the object `b`.
     fn reflector_with_failed_list() -> Reflector<char, char> {
         let refusal = kube::Error::Api(Box::new(Status::failure("no", "Forbidden")));
         let failed =

@@ -1,8 +1,9 @@
-//! API client over TLS to a server with a known CA.
+//! Creates API clients that connect to a server over the network, with TLS.
 //!
-//! `kube::Config` can do that, too, but links everything that a kubeconfig may
-//! refer to: credential plug-ins, cloud providers, JSON paths, regular
-//! expressions. Neither nodes nor control-plane nodes need any of it.
+//! [`connect`] needs only the server's CA and the client's credentials. `kube::Config` could create
+//! such a client too, but it links in everything that a kubeconfig may refer to: credential
+//! plug-ins, cloud providers, JSON paths and regular expressions. Neither nodes nor masters need
+//! any of that. The other functions are for callers that do have a `kube::Config`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,18 +21,21 @@ use rustls_pki_types::CertificateDer;
 use skiff_http::Trust;
 use tower::ServiceBuilder;
 
-/// Idle time after which keep-alive probes are sent.
+/// The idle time after which TCP keep-alive probes are sent, and the interval between the probes.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
-/// Number of unanswered probes that end a connection without [`UNANSWERED`].
+/// The number of unanswered keep-alive probes after which a connection is closed. It applies to
+/// connections that do not use [`UNACKNOWLEDGED_TIMEOUT`] as their TCP user timeout.
 const KEEPALIVE_PROBES: u32 = 3;
-/// Time-out for unacknowledged data and probes.
+/// The time after which a connection is closed if the peer does not acknowledge data or keep-alive
+/// probes.
 const UNACKNOWLEDGED_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Client credentials.
 pub enum Credentials {
     /// A bearer token.
     Token(String),
-    /// A client certificate, resolved at every handshake.
+    /// A client certificate. The resolver is asked for the current certificate at every TLS
+    /// handshake.
     Certificate(Arc<dyn ResolvesClientCert>),
 }
 
@@ -41,13 +45,13 @@ pub enum RemoteError {
     /// The CA certificate is unusable.
     #[error(transparent)]
     Tls(#[from] rustls::Error),
-    /// The token has characters that are not allowed in a header.
+    /// The token contains characters that are not allowed in an HTTP header.
     #[error("the token is damaged")]
     Token(#[from] InvalidHeaderValue),
 }
 
-/// Makes a client of the server at `server`, whose certificate must be signed by
-/// `ca`. `program` is the field manager of its writes.
+/// Creates a client for the API server at `server`, whose certificate must be signed by `ca`.
+/// `program` is sent as the user agent, and so becomes the field manager of the client's writes.
 pub fn connect(
     server: http::Uri,
     ca: CertificateDer<'static>,
@@ -85,7 +89,8 @@ fn keepalive_connector() -> HttpConnector {
     let mut tcp = HttpConnector::new();
     tcp.enforce_http(false);
     tcp.set_nodelay(true);
-    // Watches are silent for minutes; keep-alive detects dead connections.
+    // A watch may deliver nothing for minutes, so only keep-alive probes can detect a dead
+    // connection.
     tcp.set_keepalive(Some(KEEPALIVE_INTERVAL));
     tcp.set_keepalive_interval(Some(KEEPALIVE_INTERVAL));
     tcp.set_tcp_user_timeout(Some(UNACKNOWLEDGED_TIMEOUT));
@@ -93,8 +98,9 @@ fn keepalive_connector() -> HttpConnector {
     tcp
 }
 
-/// A connector for uploads and standard input, whose reader may pause for long. Linux would
-/// apply [`UNANSWERED`] to the full window of a live peer, too.
+/// Returns a connector for streams such as uploads and standard input, whose receiver may stop
+/// reading for a long time. This connector sets no TCP user timeout, because Linux would also apply
+/// that timeout to a healthy peer whose receive window is full.
 fn stream_connector() -> HttpConnector {
     let mut tcp = keepalive_connector();
     tcp.set_tcp_user_timeout(None);
@@ -102,25 +108,26 @@ fn stream_connector() -> HttpConnector {
     tcp
 }
 
-/// Makes the client of a pod's ServiceAccount. Unlike that of `kube`, it notices a master that
-/// is switched off.
+/// Creates a client that uses a pod's ServiceAccount. Unlike the default client of `kube`, this
+/// client notices when a master is switched off.
 pub fn connect_in_pod(config: kube::Config) -> kube::Result<Client> {
     client_from_config(config, None, keepalive_connector(), None)
 }
 
-/// Makes the client of a kubeconfig. Unlike that of `kube`, it notices a master that is
-/// switched off. It uses no proxy and repeats no request.
+/// Creates a client from a kubeconfig. Unlike the default client of `kube`, this client notices
+/// when a master is switched off. It uses no proxy, and never retries a request.
 pub fn connect_with(config: kube::Config) -> kube::Result<Client> {
     client_from_config(config, None, stream_connector(), None)
 }
 
-/// Makes the client of a kubeconfig, with an `identity` that `kube` cannot load itself, such as
-/// a version 1 certificate.
+/// Creates a client from a kubeconfig, but uses `identity` as the client certificate. This is for
+/// certificates that `kube` cannot load itself, such as X.509 version 1 certificates.
 pub fn connect_as(config: kube::Config, identity: CertifiedKey) -> kube::Result<Client> {
     client_from_config(config, Some(identity), stream_connector(), None)
 }
 
-/// Makes a client like [`connect_with`] or [`connect_as`], which uses the `proxy_url`.
+/// Creates a client like [`connect_with`] or [`connect_as`]. If `config` has a `proxy_url`, the
+/// client connects through that proxy.
 pub fn connect_through(
     config: kube::Config,
     identity: Option<CertifiedKey>,
@@ -146,7 +153,8 @@ fn client_from_config(
         user.client_key = None;
         user.client_key_data = None;
     }
-    // First, so that a credential plug-in that fails runs only once.
+    // Set up authentication before TLS. Both steps can run a credential plug-in, and in this order
+    // a failing plug-in runs only once.
     let authentication = config.auth_layer()?;
     let mut tls = config.rustls_client_config()?;
     if let Some(identity) = identity {
@@ -161,7 +169,8 @@ fn client_from_config(
     let tcp = tower::service_fn(move |server| {
         crate::proxy::connect_via_optional_proxy(tcp.clone(), proxy.clone(), server)
     });
-    // The limit includes the handshake, because the kernel of a frozen server still accepts.
+    // The connect timeout must include the TLS handshake, because the kernel still accepts TCP
+    // connections for a server process that is frozen.
     let https = ServiceBuilder::new()
         .map_future(Box::pin)
         .timeout(config.connect_timeout.unwrap_or(Duration::MAX))
@@ -193,8 +202,8 @@ mod tests {
 
     const OK_RESPONSE: &str = "HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\n{}";
 
-    /// A received request: its head, the number of client certificates, and the
-    /// client's address.
+    /// A request that the test server received: its request line and headers, the number of client
+    /// certificates, and the client's address.
     #[derive(Debug, Default, PartialEq)]
     struct ReceivedRequest {
         head: String,
@@ -220,8 +229,9 @@ mod tests {
             (certificate.der().clone(), PrivateKeyDer::try_from(key.serialize_der()).unwrap())
         }
 
-        /// Serves one request on a new connection. Returns the server's address
-        /// and a handle for the received request, `None` if the handshake failed.
+        /// Starts a TLS server that sends `response` to one request. Returns the server's URL, and
+        /// a task that yields the received request. If the handshake fails, the task yields an
+        /// empty request.
         async fn serve_one_request(
             &self,
             response: impl Into<String>,
@@ -325,7 +335,8 @@ mod tests {
     #[tokio::test]
     async fn a_proxy_gets_its_password_and_relays_the_request() {
         let _ = ring::default_provider().install_default();
-        // A part of each message from the client, and the proxy's answer.
+        // Each pair has a part of a message that the client must send, and the proxy's response to
+        // that message.
         let http = [("Proxy-Authorization: Basic YTpiQA==", "HTTP/1.1 200 OK\r\n\r\n")];
         let socks = [
             ("\x05", "\x05\x02"),

@@ -1,6 +1,8 @@
-//! Target of API calls: the part of an [`Api`](crate::Api) that is compiled once for all kinds.
+//! The part of an [`Api`](crate::Api) that is not generic, so that it is compiled only once for all
+//! kinds.
 //!
-//! Futures are boxed, because the body of an `async fn` is copied into each crate that awaits it.
+//! The futures are boxed, because the body of an `async fn` would be compiled again in each crate
+//! that awaits it.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -10,12 +12,14 @@ use kube::core::{ApiResource, DynamicObject, DynamicResourceScope, ObjectMeta, R
 use kube::{Client, Error, Resource, Result};
 use serde_json::Value;
 
-/// A request as `kube` builds it.
+/// An HTTP request that `kube` has built, or the error from building it.
 pub(crate) type BuiltRequest = Result<http::Request<Vec<u8>>, request::Error>;
-/// The functions of a [`Resource`] for its group, version, API version, kind and plural.
+/// The functions of a [`Resource`] that return its group, version, API version, kind and plural
+/// name, in this order.
 pub(crate) type ResourceNameFunctions = [fn(&()) -> Cow<'_, str>; 5];
 
-/// A resource of a server, in one namespace or in all.
+/// The destination of API requests: one resource on one server, either in one namespace or in all
+/// namespaces.
 pub(crate) struct ResourceTarget {
     client: Client,
     resource: ApiResource,
@@ -43,7 +47,8 @@ impl ResourceTarget {
         Self::new(client, ApiResource { group, version, api_version, kind, plural }, namespace)
     }
 
-    /// Converts to `kube`'s API with objects as `T`.
+    /// Returns the `kube` crate's client for the same resource and namespace. That client returns
+    /// objects of the type `T`.
     pub(crate) fn to_kube_api<T>(&self) -> kube::Api<T>
     where
         T: Resource<DynamicType = ApiResource, Scope = DynamicResourceScope>,

@@ -1,4 +1,4 @@
-//! Calls and watches against a fake server with scripted responses.
+//! Tests API calls and watches against a fake server that sends scripted responses.
 
 use std::sync::{Arc, Mutex};
 
@@ -15,8 +15,8 @@ use super::*;
 
 type RequestLog = Arc<Mutex<Vec<(Method, String, Value)>>>;
 
-/// A client of a server that gives these responses in turn, and the log of its
-/// requests. After the last response the server hangs.
+/// Returns a client of a fake server, and the log of the requests that the server receives. The
+/// server sends these responses in order. After the last response, it no longer responds.
 fn scripted_server(responses: Vec<(StatusCode, Vec<Value>)>) -> (Client, RequestLog) {
     let log = RequestLog::default();
     let responses = Arc::new(Mutex::new(responses.into_iter()));

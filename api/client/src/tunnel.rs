@@ -1,9 +1,9 @@
 //! Copies bytes between two connections in both directions.
 //!
-//! Data that one side has sent is delivered even if its connection breaks right
-//! after: it may be the end of a file or an exit code.
-//! `tokio::io::copy_bidirectional` drops all buffered data as soon as either side
-//! reports an error, such as a TLS connection closed without `close_notify`.
+//! Data that one side has sent is delivered even if that side's connection breaks right afterwards.
+//! This matters because the last data may be the end of a file or an exit code.
+//! `tokio::io::copy_bidirectional` cannot be used, because it drops all buffered data as soon as
+//! either side reports an error, such as a TLS connection that is closed without `close_notify`.
 
 use std::io;
 use std::pin::pin;
@@ -14,13 +14,15 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
-/// Time for the client to read the rest and close its side after the server has closed.
+/// After the server has closed its side, the client has this much time to read the remaining data
+/// and to close its side too.
 const CLIENT_CLOSE_TIMEOUT: Duration = Duration::from_secs(3600);
-/// Time for one side to take the rest after a write to the other has failed.
+/// After a write to one side of the tunnel has failed, the other side has this much time to receive
+/// the remaining data.
 const WRITE_FAILURE_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Copies bytes between `client` and `server` until both have closed. An error
-/// counts as a close, and a side that accepts no more data may still be read.
+/// Copies bytes between `client` and `server` until both have closed their connections. An error
+/// counts as closing the connection. A side that accepts no more data can still send data.
 /// `buffer_size` is the size of the buffer for each direction, in bytes.
 pub async fn tunnel<C, S>(client: C, server: S, buffer_size: usize)
 where
@@ -33,8 +35,8 @@ where
     let client_to_server = async {
         if forward_until_closed(&mut from_client, &mut to_server, buffer_size).await.is_err() {
             server_write_failed.notify_one();
-            // Closing a connection with unread data resets it, and the client
-            // would lose data that is still in flight.
+            // Keep reading from the client. Closing a connection that has unread data would reset
+            // the connection, and the client would lose data that is still on its way.
             discard_until_closed(&mut from_client).await;
         }
     };
@@ -60,8 +62,8 @@ async fn discard_until_closed(reader: &mut (impl AsyncRead + Unpin)) {
     while let Ok(1..) = reader.read(&mut [0; 1024]).await {}
 }
 
-/// Forwards each chunk at once, and the end of the stream. Returns errors of
-/// `writer` only.
+/// Forwards each chunk from `reader` to `writer` immediately, and shuts down `writer` at the end of
+/// the stream. A read error counts as the end of the stream, so only write errors are returned.
 async fn forward_until_closed(
     reader: &mut (impl AsyncRead + Unpin),
     writer: &mut (impl AsyncWrite + Unpin),
@@ -84,7 +86,8 @@ mod tests {
 
     use super::*;
 
-    /// A server that sends `left` bytes, then fails, and refuses all writes.
+    /// A fake server that sends `bytes_left` bytes and then reports an error. Every write to this
+    /// server fails.
     struct FailingServer {
         bytes_left: usize,
     }
@@ -132,7 +135,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn data_before_a_failure_is_delivered() {
         for sent_bytes in [0, 10] {
-            // The client reads slowly, and the server refuses its data.
+            // The small buffer makes the client read slowly, and the server rejects the data that
+            // the client sends.
             let (near, mut client) = duplex(64);
             let tunnel_task =
                 tokio::spawn(tunnel(near, FailingServer { bytes_left: 100_000 }, 1000));

@@ -1,4 +1,17 @@
-//! Watches the objects of one kind as typed events.
+//! Watches: endless streams of events about the objects of one kind.
+//!
+//! A component that polls the API server either learns of changes late or sends many useless
+//! requests. A watch avoids both problems. It lists the objects once, and then keeps a request open
+//! on which the server sends each change.
+//!
+//! `kube`'s `watcher` sends these requests. This file adds three things:
+//!
+//! - The watch lists the objects again whenever the server cannot continue it, for example after
+//!   the store was restored from a backup.
+//! - The watch runs on untyped objects, so that its code is compiled only once. A last step
+//!   converts each object to its Rust type.
+//! - The watch of a custom resource can treat a missing CRD as an empty list, and can switch to
+//!   another API version.
 
 use std::any::Any;
 use std::fmt::Debug;
@@ -19,16 +32,17 @@ use crate::object::UntypedObject;
 use crate::pod::WatchedPod;
 use crate::target::ResourceTarget;
 
-/// Time between attempts to watch a kind that is not served.
+/// The pause between two attempts to watch a kind that the API server does not serve.
 const NOT_SERVED_PAUSE: std::time::Duration = std::time::Duration::from_secs(10);
 
+/// The stream of events and errors that a watch produces.
 type EventStream<K> = BoxStream<'static, Result<Event<K>>>;
 
-/// Lists the objects and watches them forever. A watch that fails yields its
-/// error and restarts after a delay.
+/// Lists the objects and then watches them forever. If the watch fails, the stream yields the
+/// error, and the watch restarts after a delay.
 ///
-/// The API server has validated every object, so one that does not deserialize is
-/// a bug of ours: it is logged and skipped.
+/// An object that cannot be deserialized is logged and skipped. The API server has validated every
+/// object, so such a failure is a bug in Skiff.
 pub fn watch<K>(api: Api<K>, config: Config) -> BoxStream<'static, Result<Event<K>>>
 where
     K: DeserializeOwned + Send + 'static,
@@ -36,7 +50,7 @@ where
     watch_with(api, config, DefaultBackoff::default())
 }
 
-/// [`watch()`] with a custom backoff.
+/// Works like [`watch()`], but `backoff` determines the delays after errors.
 pub fn watch_with<K>(
     api: Api<K>,
     config: Config,
@@ -130,6 +144,8 @@ where
     })
 }
 
+/// Returns whether the event is a 404 error, which means that the API server does not serve the
+/// watched kind or version.
 fn is_not_served<K>(event: &Result<Event<K>>) -> bool {
     let Err(
         Error::InitialListFailed(error)
@@ -142,7 +158,8 @@ fn is_not_served<K>(event: &Result<Event<K>>) -> bool {
     matches!(error, kube::Error::Api(status) if status.code == 404)
 }
 
-/// An empty list. Every new list resets the backoff, so a pause follows it.
+/// Returns the events of an empty list, followed by a pause. The pause is necessary because every
+/// new list resets the watch's back-off.
 fn empty_list_then_pause<K: Send + 'static>() -> EventStream<K> {
     let sleep = futures::stream::once(tokio::time::sleep(NOT_SERVED_PAUSE));
     // The pause is a stream that yields nothing, and ends when the sleep is over.
@@ -151,7 +168,7 @@ fn empty_list_then_pause<K: Send + 'static>() -> EventStream<K> {
     empty_list.chain(pause).boxed()
 }
 
-/// Runs a watch over untyped objects. Not generic, so it is compiled once.
+/// Watches objects as untyped JSON. This function is not generic, so it is compiled only once.
 fn watch_json_objects(
     target: &ResourceTarget,
     config: Config,
@@ -160,10 +177,12 @@ fn watch_json_objects(
     watch_untyped(target.to_kube_api(), config, backoff)
 }
 
-/// [`watch_with`] for an API of `kube`, such as one of a kind that is known only at run time.
+/// Works like [`watch_with`], but takes `kube`'s own `Api`. Use it, for example, for a kind that is
+/// known only at run time.
 ///
-/// `kube` lists again only after an event with the code 410, and otherwise asks for the same
-/// revision forever. This watch lists again whenever the server cannot continue it.
+/// `kube`'s watcher lists the objects again only after an event with the code 410. After any other
+/// error, it requests the same revision forever. This watch lists the objects again whenever the
+/// server cannot continue from that revision.
 pub fn watch_untyped<K>(
     api: kube::Api<K>,
     config: Config,
@@ -192,9 +211,13 @@ where
     events.backoff(backoff).boxed()
 }
 
-/// Whether the revision of a failed watch is of no further use: the kind is gone, the
-/// revision is too old, the next event cannot be converted, or the store was restored to
-/// an earlier revision.
+/// Returns whether a failed watch cannot continue from its revision, so that the objects must be
+/// listed again. This is the case if:
+///
+/// - the kind is no longer served (404),
+/// - the revision is too old (410),
+/// - the server cannot convert the next event (500), or
+/// - the store was restored to an earlier revision (`ResourceVersionTooLarge`).
 fn needs_new_list(error: &Error) -> bool {
     let (Error::WatchError(status)
     | Error::WatchStartFailed(kube::Error::Api(status))
@@ -280,7 +303,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn objects_stay_when_another_version_is_served() {
-        // The definition changes from `old` to `new` between the first list and its watch.
+        // The CRD's served version changes from `old` to `new` after the first list, before the
+        // watch that follows this list.
         static IS_REPLACED: AtomicBool = AtomicBool::new(false);
         let service = tower::service_fn(|request: http::Request<kube::client::Body>| {
             let is_served = if request.uri().path().contains("/old/") {

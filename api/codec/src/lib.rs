@@ -1,9 +1,11 @@
-//! JSON decoders, encoders and schemas of Kubernetes' types, compiled once.
+//! Contains the JSON decoders, encoders and schemas of Kubernetes' types, so that they are compiled
+//! only once.
 //!
-//! Every crate monomorphizes the generic code that it uses, and the decoder of a pod takes
-//! up to 600 kB. The compiler makes an exception for a function that is never inlined: a crate
-//! links to the copy in one of its dependencies. So [`decode`] and [`encode`] are never inlined,
-//! and [`TYPES`] instantiates them here. Any other type works too, with a copy of its own.
+//! Normally, each crate compiles its own copy of the generic code that it uses, and the decoder of
+//! a pod takes up to 600 kB. The compiler makes an exception for a function that is never inlined:
+//! if a dependency already contains a copy, a crate links to that copy. So [`decode`] and
+//! [`encode`] are never inlined, and [`TYPES`] instantiates them in this crate. Any other type
+//! works too, but each crate that uses it compiles its own copy.
 
 mod pod;
 pub mod schemas;

@@ -8,23 +8,25 @@ use serde::Deserialize;
 use serde::de::value::{MapAccessDeserializer, StrDeserializer};
 use serde::de::{DeserializeSeed, Deserializer, IgnoredAny, MapAccess, Visitor};
 
-/// Parses a pod without its managed fields, which are often half of it.
+/// Parses the JSON of a pod, and skips `metadata.managedFields`, which is often half of the text.
 pub fn parse_pod(text: &str) -> serde_json::Result<Pod> {
     let Parts { metadata, spec, status } = serde_json::from_str(text)?;
     Ok(Pod { metadata, spec, status })
 }
 
-/// Parses the metadata of an object without the managed fields, and skips the rest.
+/// Parses only the metadata from the JSON of any object, and skips `metadata.managedFields`.
 pub fn parse_metadata(text: &str) -> serde_json::Result<ObjectMeta> {
     serde_json::from_str(text).map(|Head { metadata }| metadata)
 }
 
+/// The metadata of an object. All other top-level fields are ignored during parsing.
 #[derive(Deserialize)]
 struct Head {
     #[serde(default, deserialize_with = "metadata")]
     metadata: ObjectMeta,
 }
 
+/// The top-level fields of a pod, for parsing the pod without its managed fields.
 #[derive(Deserialize)]
 struct Parts {
     #[serde(deserialize_with = "metadata")]
@@ -33,6 +35,7 @@ struct Parts {
     status: Option<PodStatus>,
 }
 
+/// Deserializes an object's metadata, and skips its `managedFields`.
 fn metadata<'de, D: Deserializer<'de>>(deserializer: D) -> Result<ObjectMeta, D::Error> {
     struct MetadataVisitor;
 
@@ -51,7 +54,7 @@ fn metadata<'de, D: Deserializer<'de>>(deserializer: D) -> Result<ObjectMeta, D:
     deserializer.deserialize_map(MetadataVisitor)
 }
 
-/// The fields of a map other than `managedFields`.
+/// Wraps serde's access to the entries of a map, and skips the entry `managedFields`.
 struct WithoutManagedFields<A>(A);
 
 impl<'de, A: MapAccess<'de>> MapAccess<'de> for WithoutManagedFields<A> {

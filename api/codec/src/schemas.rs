@@ -1,13 +1,15 @@
-//! JSON schemas of the built-in types.
+//! Provides the JSON schemas of Kubernetes' built-in types.
 //!
-//! `k8s-openapi` builds them with 2 MB of code; `schemas.txt` holds its results instead.
-//! `make schemas` compares the two, and rewrites the file when `SKIFF_UPDATE_SCHEMAS` is set.
+//! `k8s-openapi` needs 2 MB of code to generate these schemas, so the generated schemas are stored
+//! in `schemas.txt` instead. `make schemas` checks that the file matches `k8s-openapi`, and
+//! rewrites the file if `SKIFF_UPDATE_SCHEMAS` is set.
 
 use std::collections::HashMap;
 use std::sync::LazyLock;
 
 use serde_json::{Map, Value};
 
+/// The text that precedes a type's name wherever one schema refers to another schema.
 const REFERENCE_PREFIX: &str = "\"#/$defs/";
 
 static SCHEMA_TEXTS: LazyLock<HashMap<&str, &str>> = LazyLock::new(|| {
@@ -15,8 +17,8 @@ static SCHEMA_TEXTS: LazyLock<HashMap<&str, &str>> = LazyLock::new(|| {
     lines.filter_map(|line| line.split_once(' ')).collect()
 });
 
-/// Returns the schema of a type such as `io.k8s.api.core.v1.Pod`, with the types that it
-/// refers to in `$defs`. Panics if the type is not one of [`TYPES`](crate::TYPES).
+/// Returns the schema of a type such as `io.k8s.api.core.v1.Pod`. The schema's `$defs` contains all
+/// types that it refers to. Panics if the type is not in [`TYPES`](crate::TYPES).
 pub fn root(name: &str) -> Value {
     let mut schema = parse_schema(name);
     let definitions = definitions(referenced_type_names(name));
@@ -29,7 +31,8 @@ pub fn root(name: &str) -> Value {
     schema
 }
 
-/// Returns the schemas of these types and of all that they refer to, by name.
+/// Returns the schemas of the types in `names`, and of all types that these schemas refer to. The
+/// keys of the result are the type names.
 pub fn definitions<'a>(names: impl IntoIterator<Item = &'a str>) -> Map<String, Value> {
     let mut schemas = Map::new();
     let mut pending = Vec::from_iter(names);
@@ -68,7 +71,7 @@ mod tests {
 ";
 
     fn generate_all_schemas() -> impl Iterator<Item = Value> {
-        // `Patch` has no decoder, so it is not among the types.
+        // The type `Patch` has no decoder, so it is not in `TYPES` and must be added here.
         let patch = schemars::schema_for!(Patch);
         TYPES.iter().map(|api_type| (api_type.schema)()).chain([patch]).map(|mut schema| {
             schema.remove("$schema");

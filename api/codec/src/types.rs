@@ -1,4 +1,4 @@
-//! The types whose decoders, encoders and schemas this crate holds.
+//! Lists the types whose decoders, encoders and schemas are contained in this crate.
 
 use k8s_openapi::api::*;
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions;
@@ -6,9 +6,10 @@ use k8s_openapi::apimachinery::pkg::apis::meta;
 use k8s_openapi::kube_aggregator::pkg::apis::apiregistration;
 use serde_json::{Result, Value};
 
-/// A type of `k8s-openapi`.
+/// One entry of [`TYPES`], which stands for one Kubernetes type of the crate `k8s-openapi`.
 pub struct Type {
-    /// Decodes and encodes a value. Forces this crate to compile both functions.
+    /// Decodes JSON into this type and encodes it again. The field forces the compiler to put the
+    /// type's decoder and encoder into this crate.
     pub round_trip: fn(&Value) -> Result<Value>,
     #[cfg(all(test, feature = "compare-schemas"))]
     pub(crate) schema: fn() -> schemars::Schema,
@@ -24,8 +25,8 @@ macro_rules! types {
     };
 }
 
-/// All built-in kinds, and the parts of objects that are converted on their own. The linker
-/// drops those that no crate uses.
+/// All built-in kinds, and the parts of objects that are decoded or encoded separately, such as
+/// `PodStatus`. The linker drops the code of the types that no crate uses.
 pub static TYPES: &[Type] = types![
     admissionregistration::v1::{
         MutatingWebhookConfiguration, ValidatingAdmissionPolicy, ValidatingAdmissionPolicyBinding,

@@ -1,4 +1,4 @@
-//! Interface between the API server and the kinds.
+//! Defines the trait through which the API server calls the code that is specific to each kind.
 
 use serde_json::Value;
 
@@ -7,23 +7,27 @@ use crate::field::FieldError;
 use crate::managed::FieldTypes;
 use crate::table::Column;
 
-/// Part of an object that a request writes. Some rules depend on it.
+/// The part of an object that a request writes: the main resource or a subresource. Some rules
+/// depend on the part.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Part {
-    /// The object itself: `status` is kept from the old object.
+    /// The request writes the main resource. The object keeps its old `status`.
     Main,
-    /// The `status` subresource: everything but `status` is kept.
+    /// The request writes the `status` subresource. The rest of the object keeps its old values.
     Status,
-    /// Another subresource that edits the object, by name
-    /// (`ephemeralcontainers`, `resize`, `binding`…).
+    /// The request writes another subresource that edits the object. The string is the
+    /// subresource's name, such as `ephemeralcontainers`, `resize` or `binding`.
     Other(&'static str),
 }
 
-/// Functions over the objects of a kind. All are pure.
+/// The functions that decode, default, validate and print the objects of one kind. All of these
+/// functions are pure.
 pub trait Behaviour: Send + Sync {
-    /// Reads `object` as the kind's type: wrong types are an error that names
-    /// the field, fields the kind does not have are removed and returned as
-    /// paths (`spec.replcias`) for the caller to ignore, warn of or refuse.
+    /// Checks `object` against the kind's type, and removes the fields that the kind does not have.
+    ///
+    /// Returns the paths of the removed fields, such as `spec.replcias`. The caller decides whether
+    /// to ignore them, warn about them or reject the request. If a field has the wrong type, the
+    /// result is an error that contains the field's path.
     fn normalize(&self, object: &mut Value) -> Result<Vec<String>, String>;
 
     /// Sets the defaults of missing fields.
@@ -33,48 +37,49 @@ pub trait Behaviour: Send + Sync {
     /// `metadata.generation`.
     fn prepare_create(&self, object: &mut Value);
 
-    /// Restores the fields of `old` that this part of an update cannot change, and
-    /// increments `metadata.generation` when the desired state changed.
+    /// Prepares an update. Copies the fields that `part` must not change from `old` to `object`,
+    /// and increments `metadata.generation` if the desired state has changed.
     fn prepare_update(&self, object: &mut Value, old: &Value, part: Part);
 
-    /// Removes the fields that this part cannot write from an applied configuration,
-    /// so that its manager does not own them.
+    /// Prepares the configuration of a server-side apply. Removes the fields that `part` must not
+    /// write, so that the field manager does not become their owner.
     fn restrict(&self, config: &mut Value, part: Part);
 
-    /// Marks an object whose deletion begins. `now` is the time in RFC 3339.
+    /// Updates an object when its deletion begins. `now` is the current time in RFC 3339 format.
     fn prepare_delete(&self, _object: &mut Value, _now: &str) {}
 
-    /// Validation errors of a new object.
+    /// Validates a new object, and returns all errors.
     fn validate_create(&self, object: &Value) -> Vec<FieldError>;
 
-    /// Validation errors of an update.
+    /// Validates an update from `old` to `object`, and returns all errors.
     fn validate_update(&self, object: &Value, old: &Value, part: Part) -> Vec<FieldError>;
 
-    /// The columns of `kubectl get`, after upstream's printers.
+    /// The columns that `kubectl get` shows for this kind. They follow the printers of Kubernetes.
     fn columns(&self) -> Vec<Column>;
 
-    /// One row under those columns. `now` serves the ages.
+    /// Returns the cells of the object's row in `kubectl get`. `now` is used to compute ages.
     fn row(&self, object: &Value, now: jiff::Timestamp) -> Vec<Value>;
 
-    /// The value of a field that a field selector may name, `None` when the
-    /// kind does not support selecting by it. `metadata.name` and
-    /// `metadata.namespace` are handled by the caller.
+    /// Returns the value of `field` in the object, for matching a field selector. Returns `None` if
+    /// field selectors cannot use this field of the kind. The caller handles `metadata.name` and
+    /// `metadata.namespace`.
     fn selectable(&self, object: &Value, field: &str) -> Option<String>;
 
-    /// The kind's fields, and how they merge.
+    /// Returns the description of the kind's fields, including how patches merge them.
     fn shape(&self) -> Option<&'static crate::shape::Struct>;
 
-    /// The types of the kind's fields, for field management. `None` if it has none.
+    /// Returns the types of the kind's fields, which are needed to track `managedFields`. Returns
+    /// `None` if the kind has no type information.
     fn field_types(&self) -> Option<FieldTypes> {
         self.shape().map(FieldTypes::BuiltIn)
     }
 
-    /// The definition behind a custom kind.
+    /// Returns the CRD's description of a custom kind, or `None` for a built-in kind.
     fn custom(&self) -> Option<custom::Kind> {
         None
     }
 
-    /// The kind's JSON schema as `k8s-openapi` generates it, definitions it
-    /// refers to included.
+    /// Returns the kind's JSON schema as `k8s-openapi` generates it, including the schemas to which
+    /// it refers.
     fn schema(&self) -> Value;
 }

@@ -1,9 +1,10 @@
-//! Catalogue of the served kinds, with one [`Resource`] per kind and version.
+//! The catalogue of the kinds that the API server serves, with one [`Resource`] for each kind and
+//! version.
 //!
-//! An entry names a kind, lists its verbs and subresources, and points to the
-//! functions that decode, default, validate and print its objects. The API
-//! server works from these entries and has no handlers for single kinds. The
-//! entries themselves are in `kinds/`. Clients look up an [`Outline`] instead.
+//! An entry contains the names of a kind, its verbs and its subresources. It also points to the
+//! functions that decode, default, validate and print the kind's objects. The API server works from
+//! these entries, and has no separate handler for each kind. The entries themselves are defined in
+//! `kinds/`. Clients look up an [`Outline`] instead.
 
 mod behaviour;
 mod outline;
@@ -31,14 +32,14 @@ pub use strict::{duplicate_field, duplicate_fields, field_problems, unknown_fiel
 pub use typed::{Typed, ValidateUpdate};
 pub(crate) use typed::{Validate, schema_of};
 
-/// Group, version, and plural name or kind.
+/// Identifies a catalogue entry by its group, its version, and either its plural name or its kind.
 type EntryKey = (&'static str, &'static str, &'static str);
 
-/// The served kinds and the indexes that find them.
+/// The list of all served kinds, with indexes for looking them up.
 ///
-/// Kinds come and go by replacing the whole value, so that a request sees one
-/// state from its beginning to its end. Entries are `'static`: those of custom
-/// kinds are leaked, once for each distinct definition.
+/// A catalogue never changes. To add or remove a kind, the API server replaces the whole catalogue,
+/// so that a request sees the same kinds from start to finish. Entries are `'static`. The entries
+/// of custom kinds are leaked, once for each distinct CRD.
 pub struct Catalogue {
     entries: Vec<&'static Resource>,
     by_plural: HashMap<EntryKey, &'static Resource>,
@@ -47,7 +48,8 @@ pub struct Catalogue {
     members: OnceLock<GroupVersionIndex>,
 }
 
-/// Entries by group and version, for documents about them.
+/// The catalogue's entries, grouped by API group and version. This index serves the documents that
+/// describe one group version.
 #[derive(Default)]
 struct GroupVersionIndex {
     list_positions: HashMap<(&'static str, &'static str), usize>,
@@ -55,7 +57,8 @@ struct GroupVersionIndex {
 }
 
 impl Catalogue {
-    /// The catalogue of these entries, in discovery's order of preference.
+    /// Builds a catalogue from the given entries. The entries must be in the order of preference
+    /// that API discovery reports.
     pub fn new(entries: impl IntoIterator<Item = &'static Resource>) -> Self {
         let entries: Vec<&'static Resource> = entries.into_iter().collect();
         let index_by = |name: fn(&Resource) -> &'static str| {
@@ -82,18 +85,18 @@ impl Catalogue {
         Self { by_plural, by_kind, entries, groups, members: OnceLock::new() }
     }
 
-    /// The kinds of this program, without custom ones. A kind's current group comes
-    /// before its dropped ones.
+    /// Returns the catalogue of the built-in kinds, without custom kinds. A kind's current API
+    /// group is listed before the groups from which Kubernetes has removed the kind.
     pub fn built_in() -> &'static Self {
         &BUILT_IN
     }
 
-    /// The built-in kinds and these custom ones, which come last.
+    /// Builds a catalogue of the built-in kinds, followed by the given custom kinds.
     pub fn with_custom(custom: impl IntoIterator<Item = &'static Resource>) -> Self {
         Self::new(BUILT_IN.all().chain(custom))
     }
 
-    /// Every entry, in discovery's order of preference.
+    /// Returns all entries, in the order of preference that API discovery reports.
     pub fn all(&self) -> impl DoubleEndedIterator<Item = &'static Resource> + '_ {
         self.entries.iter().copied()
     }
@@ -108,7 +111,7 @@ impl Catalogue {
         self.by_kind.get(&(group, version, kind)).copied()
     }
 
-    /// The entries of a group version.
+    /// Returns all entries that belong to the given API group and version.
     pub fn members(&self, group: &str, version: &str) -> &[&'static Resource] {
         let members = self.members.get_or_init(|| {
             let mut members = GroupVersionIndex::default();
@@ -145,7 +148,7 @@ static BUILT_IN: LazyLock<Catalogue> = LazyLock::new(|| {
     Catalogue::new(ALL.iter())
 });
 
-/// Every built-in entry, in discovery's order of preference.
+/// Returns all built-in entries, in the order of preference that API discovery reports.
 pub fn all() -> impl DoubleEndedIterator<Item = &'static Resource> {
     BUILT_IN.all()
 }
@@ -168,13 +171,14 @@ pub fn groups() -> &'static [(&'static str, Vec<&'static str>)] {
 #[cfg(test)]
 mod tests;
 
-/// Treatment of unknown and duplicate fields: the `fieldValidation` parameter.
+/// The values of the query parameter `fieldValidation`, which says how the API server treats
+/// unknown and duplicate fields.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FieldValidation {
     /// Unknown and duplicate fields are dropped silently.
     Ignore,
-    /// They are dropped, and each gives a warning.
+    /// Unknown and duplicate fields are dropped, and the client gets a warning for each field.
     Warn,
-    /// They refuse the request.
+    /// A request with unknown or duplicate fields is rejected.
     Strict,
 }

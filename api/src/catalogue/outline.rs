@@ -1,8 +1,8 @@
-//! Names and shapes of the built-in kinds, for clients.
+//! A lightweight catalogue for clients, with only the names and shapes of the built-in kinds.
 //!
-//! A [`Resource`] points to all code of its kind, so one lookup in the catalogue links the
-//! validation, tables and schemas of every kind into a program. An [`Outline`] is copied from
-//! the entry at compile time, without those pointers.
+//! A [`Resource`] points to all code of its kind. So a single lookup in the full catalogue would
+//! link the validation, tables and schemas of every kind into the client's binary. An [`Outline`]
+//! is copied from the `Resource` at compile time, without those pointers.
 
 use std::sync::LazyLock;
 
@@ -14,7 +14,8 @@ use super::{Behaviour as _, EntryKey, FieldError, Resource, Subresource, Typed};
 use crate::shape::Struct;
 use crate::{kinds, versions};
 
-/// A built-in kind in one version.
+/// The names and verbs of one version of a built-in kind, without the code that handles its
+/// objects.
 #[derive(Clone, Copy)]
 #[expect(missing_docs, reason = "the public fields are those of `Resource`")]
 pub struct Outline {
@@ -28,11 +29,14 @@ pub struct Outline {
     pub namespaced: bool,
     pub verbs: &'static [&'static str],
     pub(crate) subresources: &'static [Subresource],
-    /// Group, version and kind of its type. A dropped version has that of its replacement.
+    /// The group, version and kind of the type that describes the objects. An API version that
+    /// Kubernetes has removed uses the type of the version that replaced it.
     pub(crate) type_name: EntryKey,
-    /// The conversion of a dropped version.
+    /// For an API version that Kubernetes has removed, the function that converts an object to the
+    /// current version.
     pub(crate) to_current: Option<fn(&mut Value)>,
-    /// The errors that a dropped version excuses.
+    /// For an API version that Kubernetes has removed, the function that says whether the old
+    /// version accepted objects with a given validation error.
     pub(crate) allows: Option<fn(&FieldError) -> bool>,
 }
 
@@ -51,18 +55,19 @@ impl Outline {
         })
     }
 
-    /// The names of its subresources.
+    /// Returns the names of the kind's subresources.
     pub fn subresources(&self) -> impl Iterator<Item = &'static str> {
         self.subresources.iter().map(|sub| sub.name)
     }
 
-    /// The fields of its type, for strategic merge patches.
+    /// Returns the description of the kind's fields, which strategic merge patches need.
     pub fn shape(&self) -> Option<&'static Struct> {
         let (group, version, kind) = self.type_name;
         Struct::of_kind(group, version, kind)
     }
 
-    /// [`Resource::decode`] for an Ingress and the kinds that it refers to. Refuses others.
+    /// Decodes an object like [`Resource::decode`], but supports only Ingresses and the kinds to
+    /// which an Ingress can refer. Returns an error for all other kinds.
     pub fn decode_for_ingress(&self, object: &mut Value) -> Result<Vec<String>, String> {
         let (group, version, kind) = self.type_name;
         if let Some(to_current) = self.to_current {
@@ -81,7 +86,8 @@ impl Outline {
         }
     }
 
-    /// Validates a decoded Ingress that was written in this version.
+    /// Validates a decoded Ingress by the rules of the API version in which it was written, which
+    /// is the version of this outline.
     pub fn validate_ingress(&self, object: &Value) -> Vec<FieldError> {
         let mut errors = Typed::<Ingress>::validated().validate_create(object);
         errors.retain(|error| !self.allows.is_some_and(|allows| allows(error)));
@@ -120,7 +126,8 @@ static ALL_OUTLINES: LazyLock<Vec<Outline>> = LazyLock::new(|| {
     all
 });
 
-/// Fails to compile if there are more than `N` entries.
+/// Builds the outlines of the given catalogue entries at compile time. Compilation fails if there
+/// are more than `N` entries.
 const fn build_outlines<const N: usize>(mut groups: &[&[Resource]]) -> [Option<Outline>; N] {
     let mut outlines = [None; N];
     let mut count = 0;

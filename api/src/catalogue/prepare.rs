@@ -1,7 +1,8 @@
-//! Preparation of objects for creates and updates.
+//! Prepares objects for creates and updates, so that a request changes only the fields that it may
+//! write.
 //!
-//! The API server owns names, uids and timestamps; the rules here are about
-//! the split of `spec` and `status` and about `metadata.generation`.
+//! The rules here separate writes to `spec` from writes to `status`, and maintain
+//! `metadata.generation`. The API server itself sets names, UIDs and timestamps.
 
 use std::collections::HashSet;
 
@@ -11,36 +12,38 @@ use super::Part;
 use crate::meta::metadata_mut as metadata;
 use crate::shape::{self, Field, Shape, Struct};
 
-/// Fields that the main resource and the `status` subresource of a kind can write.
+/// Describes which fields of a kind can be written through the main resource, and which through the
+/// `status` subresource.
 #[derive(Debug, Clone, Copy)]
 pub struct Rules {
-    /// The kind has a `status` subresource: the main part cannot write
-    /// `status`, and the status part nothing else.
+    /// Whether the kind has a `status` subresource. If so, the main resource cannot write `status`,
+    /// and the `status` subresource cannot write the desired state.
     pub status: bool,
     /// The `status` that a new object starts with.
     pub initial_status: InitialStatus,
-    /// The main part leaves `spec` alone: only the server or a subresource
-    /// writes it after the creation.
+    /// Whether updates of the main resource leave `spec` unchanged. If so, only the API server or a
+    /// subresource can write `spec` after the object was created.
     pub fixed_spec: bool,
-    /// `metadata.generation` counts changes of the desired state.
+    /// Whether `metadata.generation` counts the changes of the desired state.
     pub generation: bool,
-    /// The status part leaves labels alone.
+    /// Whether updates of the `status` subresource leave the labels unchanged.
     pub status_keeps_labels: bool,
 }
 
 /// The `status` that a new object starts with.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum InitialStatus {
-    /// The client's. Nodes register with theirs.
+    /// The object keeps the status that the client sent. For example, a node registers together
+    /// with its status.
     Given,
-    /// None.
+    /// The object starts without a status.
     Absent,
-    /// A phase and nothing else.
+    /// The object starts with a status that contains only this `phase`.
     Phase(&'static str),
 }
 
 impl Rules {
-    /// No status, no generation.
+    /// The rules for a kind that has neither a `status` subresource nor `metadata.generation`.
     pub const PLAIN: Rules = Rules {
         status: false,
         initial_status: InitialStatus::Given,
@@ -48,12 +51,12 @@ impl Rules {
         generation: false,
         status_keeps_labels: false,
     };
-    /// A generation and no status.
+    /// The rules for a kind that has `metadata.generation`, but no `status` subresource.
     pub const GENERATION: Rules = Rules { generation: true, ..Rules::PLAIN };
-    /// A status and no generation.
+    /// The rules for a kind that has a `status` subresource, but no `metadata.generation`.
     pub const STATUS: Rules =
         Rules { status: true, initial_status: InitialStatus::Absent, ..Rules::PLAIN };
-    /// Both.
+    /// The rules for a kind that has both a `status` subresource and `metadata.generation`.
     pub const FULL: Rules = Rules { generation: true, ..Rules::STATUS };
 }
 
@@ -66,6 +69,7 @@ const SYSTEM_METADATA: &[&str] = &[
     "selfLink",
 ];
 
+/// Sets the initial status and generation of a new object, and removes duplicate owner references.
 /// See [`super::Behaviour::prepare_create`].
 pub(crate) fn create(object: &mut Value, rules: &Rules) {
     let Value::Object(map) = object else { return };
@@ -81,7 +85,8 @@ pub(crate) fn create(object: &mut Value, rules: &Rules) {
     }
 }
 
-/// See [`super::Behaviour::prepare_update`].
+/// Restores the fields that `part` must not change, and increments the generation if the desired
+/// state has changed. See [`super::Behaviour::prepare_update`].
 pub(crate) fn update(
     object: &mut Value,
     old: &Value,
@@ -108,13 +113,15 @@ pub(crate) fn update(
     remove_duplicate_owners(new_metadata);
     for field in SYSTEM_METADATA {
         match old_metadata.and_then(|old| old.get(*field)) {
-            // Only a deletion sets these. Validation tells a client that tries.
+            // Only a delete request may set the deletion fields. Keep the client's value here, so
+            // that validation can reject it with an error.
             None if part == Part::Main && field.starts_with("deletion") => None,
             Some(value) => new_metadata.insert((*field).into(), value.clone()),
             None => new_metadata.remove(*field),
         };
     }
-    // A binding says where a pod runs; what it runs stays as it was.
+    // A binding does not increment the generation, because it changes only where a pod runs, and
+    // not what the pod runs.
     let may_change_generation = !matches!(part, Part::Status | Part::Other("binding"));
     if rules.generation && may_change_generation && desired_state_differs(map, old, shape) {
         let generation = old_metadata.and_then(|old| old.get("generation")).and_then(Value::as_i64);
@@ -122,7 +129,8 @@ pub(crate) fn update(
     }
 }
 
-/// See [`super::Behaviour::restrict`].
+/// Removes the fields that `part` must not write from the configuration of a server-side apply. See
+/// [`super::Behaviour::restrict`].
 pub(crate) fn restrict(config: &mut Value, part: Part, rules: &Rules) {
     let Value::Object(map) = config else { return };
     let identifies_object = |key: &str| matches!(key, "metadata" | "apiVersion" | "kind");
@@ -173,7 +181,8 @@ fn limit_update_to_status(map: &mut Map<String, Value>, old: &Map<String, Value>
     }
 }
 
-/// Path of the only field that a subresource writes.
+/// Returns the path of the only field that the subresource `part` may write. Returns `None` if the
+/// subresource is not limited to one field.
 fn field_written_by_subresource(part: &str) -> Option<[&'static str; 2]> {
     match part {
         "ephemeralcontainers" => Some(["spec", "ephemeralContainers"]),
@@ -183,8 +192,8 @@ fn field_written_by_subresource(part: &str) -> Option<[&'static str; 2]> {
     }
 }
 
-/// Subresources that write one field of an object. Names without a rule of
-/// their own (`scale`, `binding`) write what they were given to write.
+/// Reverts the changes in `map` that the subresource `part` must not make. Subresources that have
+/// no rule here, such as `scale` and `binding`, keep all their changes.
 fn limit_update_to_subresource(map: &mut Map<String, Value>, old: &Map<String, Value>, part: &str) {
     if part == "resize" {
         return limit_update_to_resize(map, old);
@@ -194,7 +203,8 @@ fn limit_update_to_subresource(map: &mut Map<String, Value>, old: &Map<String, V
     let sent_metadata = map.remove("metadata").unwrap_or_default();
     map.clone_from(old);
     if matches!(part, "approval" | "finalize") {
-        // As upstream, what people note on the object comes along.
+        // As in Kubernetes, these two subresources may also change metadata, such as labels and
+        // annotations.
         map.insert("metadata".into(), sent_metadata);
     } else if let Some(version) = sent_metadata.get("resourceVersion") {
         metadata(map).insert("resourceVersion".into(), version.clone());
@@ -207,8 +217,11 @@ fn limit_update_to_subresource(map: &mut Map<String, Value>, old: &Map<String, V
     }
 }
 
-/// Applies `resize`, which writes the resources and resize policies of containers.
-/// If the containers differ, validation refuses the update.
+/// Reverts the changes that the `resize` subresource must not make. It may change only the
+/// resources and resize policies of containers.
+///
+/// If the request has different container names, its list of containers is kept, so that validation
+/// rejects the update.
 fn limit_update_to_resize(map: &mut Map<String, Value>, old: &Map<String, Value>) {
     let mut wanted = std::mem::replace(map, old.clone());
     if let Some(version) =
@@ -238,7 +251,7 @@ fn limit_update_to_resize(map: &mut Map<String, Value>, old: &Map<String, Value>
     }
 }
 
-/// Whether anything but `metadata` and `status` changed.
+/// Whether an update changes the desired state, which is everything except `metadata` and `status`.
 fn desired_state_differs(
     new: &Map<String, Value>,
     old: &Map<String, Value>,
@@ -252,7 +265,7 @@ fn desired_state_differs(
             let shape = shape.and_then(|shape| shape.field(key)).map_or(Shape::Any, Field::shape);
             shape::same(old, new, shape)
         }
-        // A deletion is a change of what is wanted, too.
+        // Adding or removing a whole field also changes the desired state.
         (new, old) => new == old,
     };
     !keys.map(String::as_str).all(is_unchanged)

@@ -1,4 +1,5 @@
-//! Entries of the catalogue.
+//! Defines `Resource`, the catalogue entry that describes one version of a kind, and the types that
+//! it contains.
 
 use std::borrow::Cow;
 
@@ -8,7 +9,7 @@ use super::{Behaviour, Typed, find};
 use crate::field::FieldError;
 use crate::warnings::Warn;
 
-/// Verbs of a kind that is stored and can be changed in every way.
+/// The verbs of a stored kind that supports all standard operations.
 pub const ALL_VERBS: &[&str] =
     &["create", "delete", "deletecollection", "get", "list", "patch", "update", "watch"];
 
@@ -25,7 +26,8 @@ pub struct Resource {
     pub plural: &'static str,
     /// Singular name, such as `pod`.
     pub singular: &'static str,
-    /// Kind of a list, if it is another than the kind with `List` behind it.
+    /// The kind of a list of these objects. `None` means the usual name, which is the kind followed
+    /// by `List`.
     pub list_kind: Option<&'static str>,
     /// Short names, such as `po`.
     pub short_names: &'static [&'static str],
@@ -33,42 +35,45 @@ pub struct Resource {
     pub categories: &'static [&'static str],
     /// Whether objects live in a namespace.
     pub namespaced: bool,
-    /// Verbs in discovery's spelling (`create`, `get`, `list`, `watch`,
-    /// `update`, `patch`, `delete`, `deletecollection`).
+    /// The supported verbs, as API discovery spells them: `create`, `get`, `list`, `watch`,
+    /// `update`, `patch`, `delete` and `deletecollection`.
     pub verbs: &'static [&'static str],
     /// Subresources in the order discovery shows them.
     pub subresources: &'static [Subresource],
-    /// Functions over the objects of the kind.
+    /// The functions that decode, default, validate and print objects of this kind.
     pub behaviour: &'static dyn Behaviour,
-    /// Conversions of a kind that is stored in another group or version: dropped
-    /// versions, and pairs such as `events`.
+    /// The conversions to and from the stored version, if the objects are stored under another
+    /// group or version. Such an entry is called a *view*. Examples are API versions that
+    /// Kubernetes has removed, and `events`, which two groups serve.
     pub legacy: Option<&'static Legacy>,
-    /// Fields behind the `scale` subresource.
+    /// The fields that the `scale` subresource reads and writes, if the kind has this subresource.
     pub scale: Option<&'static ScalePaths>,
-    /// Whether a deletion that names no propagation policy leaves the dependents.
+    /// Whether a delete request without a propagation policy orphans the object's dependents
+    /// instead of deleting them.
     pub orphans: bool,
-    /// Whether the response to a deletion is the deleted object, as upstream
-    /// chose for some kinds, instead of a `Status`. Clients that are generated
-    /// from the API's description rely on it.
+    /// Whether a delete request returns the deleted object instead of a `Status`. Kubernetes does
+    /// this for some kinds, and clients that are generated from the OpenAPI documents rely on it.
     pub returns_deleted: bool,
     /// Whether objects are encrypted at rest.
     pub encrypted: bool,
-    /// Whether a PUT of a missing object creates it, as upstream chose for some kinds.
+    /// Whether a PUT request creates the object if it does not exist. Kubernetes allows this for
+    /// some kinds.
     pub created_by_update: bool,
-    /// Whether an update has to name the `resourceVersion` that it changes.
+    /// Whether an update must specify the `resourceVersion` of the object that it changes.
     pub needs_version: bool,
-    /// Whether no component implements the kind. Its objects are stored without
-    /// effect, and a warning says so.
+    /// Whether the kind has no effect, because no component of Skiff implements it. The API server
+    /// stores such objects, and warns the client that they do nothing.
     pub inert: bool,
-    /// Warnings about fields that are valid but probably mistakes.
+    /// The function that produces warnings about fields that are valid but are probably mistakes.
     pub warn: Option<Warn>,
-    /// Text of the `Warning` header for a current version that upstream has
-    /// deprecated.
+    /// The text of the `Warning` header, if Kubernetes still serves this version but has deprecated
+    /// it.
     pub deprecated: Option<&'static str>,
 }
 
 impl Resource {
-    /// Default values of entries.
+    /// The default values for the fields of a catalogue entry. Entries use them with
+    /// `..Resource::BASE`.
     pub(crate) const BASE: Resource = Resource {
         group: "",
         version: "v1",
@@ -94,7 +99,7 @@ impl Resource {
         deprecated: None,
     };
 
-    /// `apps/v1`, or `v1` for the core group.
+    /// Returns the `apiVersion` of the objects, such as `apps/v1`, or just `v1` for the core group.
     pub fn api_version(&self) -> String {
         if self.group.is_empty() {
             self.version.to_owned()
@@ -103,17 +108,18 @@ impl Resource {
         }
     }
 
-    /// Kind of a list.
+    /// Returns the kind of a list of these objects, such as `PodList`.
     pub fn list_kind(&self) -> Cow<'static, str> {
         self.list_kind.map_or_else(|| format!("{}List", self.kind).into(), Cow::Borrowed)
     }
 
-    /// The entry under which objects are stored: itself, or for a view the
-    /// kind it maps to. Defaulting, validation, storage and printing use it.
+    /// Returns the entry of the version in which the objects are stored. This is `self`, unless
+    /// `self` is a view of another version. Defaulting, validation, storage and printing use the
+    /// returned entry.
     pub fn stored(&'static self) -> &'static Resource {
         match self.legacy {
-            // A view of a kind that is not served would be our own bug; the
-            // test `views_point_to_entries` keeps it out.
+            // The lookup can fail only through a bug in the catalogue. The test
+            // `views_point_to_entries` checks that every stored version exists.
             Some(legacy) => {
                 let (group, version, plural) = legacy.current;
                 find(group, version, plural).unwrap_or(self)
@@ -122,8 +128,9 @@ impl Resource {
         }
     }
 
-    /// API version of managed fields for writes through this entry: its own, or the
-    /// stored one for a dropped version whose field names differ.
+    /// Returns the API version that `managedFields` records for writes through this entry. This is
+    /// normally the entry's own version. For a removed API version whose field names differ from
+    /// the stored version, it is the stored version.
     pub fn recorded_version(&'static self) -> String {
         match self.legacy {
             Some(legacy) if legacy.reshaped && !legacy.own_type => self.stored().api_version(),
@@ -131,8 +138,8 @@ impl Resource {
         }
     }
 
-    /// Reads a body in this entry's shape and leaves it in the stored shape,
-    /// `apiVersion` included. Returns the paths of unknown fields.
+    /// Converts a request body from this entry's version to the stored version, including its
+    /// `apiVersion`. Returns the paths of unknown fields.
     pub fn decode(&'static self, object: &mut Value) -> Result<Vec<String>, String> {
         let Some(legacy) = self.legacy else { return self.behaviour.normalize(object) };
         let mut unknown =
@@ -152,31 +159,33 @@ impl Resource {
         }
     }
 
-    /// Whether Kubernetes has dropped this version of the kind. Such versions are
-    /// served, but not listed in discovery.
+    /// Whether Kubernetes has removed this version of the kind. Skiff still serves such versions,
+    /// but does not list them in API discovery.
     pub fn is_dropped(&self) -> bool {
         self.legacy.is_some_and(|legacy| legacy.warning.is_some())
     }
 
-    /// Text of the `Warning` header for this version.
+    /// Returns the text of the `Warning` header if this version is deprecated or was removed from
+    /// Kubernetes.
     pub fn warning(&self) -> Option<&'static str> {
         self.legacy.and_then(|legacy| legacy.warning).or(self.deprecated)
     }
 
-    /// Removes errors for rules that this version of the kind does not have.
+    /// Removes the validation errors that do not apply to this version of the kind, because this
+    /// version did not have the rule.
     pub fn excuse(&self, errors: &mut Vec<FieldError>) {
         if let Some(legacy) = self.legacy {
             errors.retain(|error| !(legacy.allows)(error));
         }
     }
 
-    /// The subresource of that name.
+    /// Finds the kind's subresource with the given name.
     pub fn subresource(&self, name: &str) -> Option<&'static Subresource> {
         self.subresources.iter().find(|subresource| subresource.name == name)
     }
 
-    /// Whether objects of the kind are stored, and so can be watched. Reviews and
-    /// bindings are not.
+    /// Whether objects of this kind are saved in the store, and can therefore be watched. Reviews,
+    /// such as TokenReview, and Bindings are not stored.
     pub fn is_stored(&self) -> bool {
         self.verbs.contains(&"watch")
     }
@@ -193,46 +202,50 @@ fn set_api_version_and_kind(object: &mut Value, resource: &Resource) {
 /// A subresource such as `pods/log`.
 #[derive(Debug, Clone, Copy)]
 pub struct Subresource {
-    /// Its name, such as `log`.
+    /// The subresource's name, such as `log`.
     pub name: &'static str,
-    /// The kind it exchanges, with group and version where they differ from
-    /// the parent's (`Scale` is `autoscaling/v1`).
+    /// The kind of the objects that clients send to the subresource and receive from it. This kind
+    /// can belong to another group and version than the parent. For example, `Scale` belongs to
+    /// `autoscaling/v1`.
     pub kind: &'static str,
-    /// Group of `kind`.
+    /// The API group to which the subresource's `kind` belongs.
     pub group: &'static str,
-    /// Version of `kind`.
+    /// The API version to which the subresource's `kind` belongs.
     pub version: &'static str,
-    /// Its verbs.
+    /// The verbs that the subresource supports.
     pub verbs: &'static [&'static str],
 }
 
-/// Conversions between a view of a kind and its stored version.
+/// The conversions between a view and the stored version of a kind. A view is an API version that
+/// is served, but whose objects are stored in another version.
 #[derive(Debug)]
 pub struct Legacy {
     /// Group, version and plural of the stored kind.
     pub current: (&'static str, &'static str, &'static str),
-    /// Whether the entry's behaviour has the view's own type. Dropped versions have
-    /// no generated type and are converted first.
+    /// Whether the view has its own Rust type, which checks a request body before it is converted.
+    /// API versions that Kubernetes has removed have no generated type, so their bodies are
+    /// converted first.
     pub own_type: bool,
-    /// Whether the names or places of fields differ from the stored kind.
+    /// Whether some fields have other names or locations than in the stored version.
     pub reshaped: bool,
-    /// Text of the `Warning` header for a dropped version.
+    /// The text of the `Warning` header, if Kubernetes has removed this version.
     pub warning: Option<&'static str>,
-    /// Rewrites an object of the old version into the current one.
+    /// Converts an object from the old version to the current version.
     pub to_current: fn(&mut Value),
-    /// Rewrites a stored object into the old version.
+    /// Converts a stored object to the old version.
     pub from_current: fn(&mut Value),
     /// Whether the old version accepted objects with this error.
     pub allows: fn(&FieldError) -> bool,
 }
 
-/// JSON pointers to the fields behind the `scale` subresource.
+/// The JSON pointers to the fields of an object that its `scale` subresource reads and writes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ScalePaths {
-    /// The desired number.
+    /// The JSON pointer to the desired number of replicas.
     pub spec_replicas: &'static str,
-    /// The observed number.
+    /// The JSON pointer to the observed number of replicas.
     pub status_replicas: &'static str,
-    /// The selector: a `LabelSelector`, or a plain map of labels.
+    /// The JSON pointer to the pod selector, which is either a `LabelSelector` or a plain map of
+    /// labels.
     pub selector: &'static str,
 }

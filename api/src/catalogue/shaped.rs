@@ -1,5 +1,8 @@
-//! Reads objects by their shape, for kinds without a Rust type or whose type is too
-//! slow to read for what it says.
+//! Checks and normalizes objects with the help of their shape (the description of their fields)
+//! instead of a Rust type.
+//!
+//! This is used for kinds that have no Rust type, and for kinds where decoding into the Rust type
+//! would be too slow for its benefit.
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde_json::{Value, json};
@@ -7,7 +10,8 @@ use skiff_codec::{decode, encode};
 
 use crate::shape::{self, Shape, Struct};
 
-/// Reads an object as the type `shape`; see [`super::Behaviour::normalize`].
+/// Checks an object against `shape`, removes unknown fields, and returns their paths. See
+/// [`super::Behaviour::normalize`].
 pub(crate) fn normalize(object: &mut Value, shape: &'static Struct) -> Result<Vec<String>, String> {
     shape::repair(object, Shape::Struct(shape));
     if let Some(wrong) = shape::wrong_type(object, shape) {
@@ -19,7 +23,8 @@ pub(crate) fn normalize(object: &mut Value, shape: &'static Struct) -> Result<Ve
         remove_unknown_fields(object, Shape::Struct(shape));
     }
     let Value::Object(map) = object else { return Err("it is not an object".into()) };
-    // The server writes into metadata, and relies on its types.
+    // Decode the metadata with its Rust type, because the API server writes into the metadata and
+    // relies on the types of its fields.
     let metadata = map.remove("metadata").unwrap_or_else(|| json!({}));
     let metadata = decode::<ObjectMeta>(&metadata).map_err(|error| error.to_string())?;
     let metadata = encode(&metadata).map_err(|error| error.to_string())?;
@@ -28,7 +33,7 @@ pub(crate) fn normalize(object: &mut Value, shape: &'static Struct) -> Result<Ve
     Ok(unknown)
 }
 
-/// Removes the fields that a shape does not have.
+/// Recursively removes the fields of `value` that `shape` does not define.
 fn remove_unknown_fields(value: &mut Value, shape: Shape) {
     match (shape, value) {
         (Shape::Struct(shape) | Shape::Open(shape), Value::Object(map)) => {

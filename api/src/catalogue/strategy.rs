@@ -1,4 +1,4 @@
-//! Steps of a write that only a few kinds have.
+//! Additional steps of a create or update that only a few kinds need.
 
 use k8s_openapi::api::apps::v1::ReplicaSet;
 use k8s_openapi::api::batch::v1::Job;
@@ -15,15 +15,16 @@ use crate::meta::rfc3339;
 use crate::untyped::Place as _;
 use crate::validation::ratchet;
 
-/// Sets the fields of a new object that [`prepare_update`] maintains.
+/// Sets the initial values of the kind-specific fields that [`prepare_update`] later keeps up to
+/// date. `kind` is the API group and the kind.
 pub(super) fn prepare_create(kind: (&str, &str), new: &mut Value) {
     if kind == ("apps", "DaemonSet") {
         apps::daemon_set::update_template_generation(new, None);
     }
 }
 
-/// Sets the fields of an update that depend on the stored object. It runs again after
-/// mutating admission.
+/// Sets the kind-specific fields of an updated object that depend on the stored object. This
+/// function runs a second time after mutating admission.
 pub(super) fn prepare_update(kind: (&str, &str), new: &mut Value, old: &Value, part: Part) {
     match (kind, part) {
         (("", "Node"), _) => node::prepare_update(new, old),
@@ -34,7 +35,8 @@ pub(super) fn prepare_update(kind: (&str, &str), new: &mut Value, old: &Value, p
         (("", "Pod"), Part::Main) => pod::update::ignore_new_stop_signals(new, old),
         (("", "Pod"), Part::Status) => pod::status::prepare_status_update(new, old),
         (("", "Service"), Part::Main) => apply_typed_hook(new, Some(service::prepare_update)),
-        // Its annotations are desired state: the controller copies them to ReplicaSets.
+        // A Deployment's annotations are part of its desired state, because the controller copies
+        // them to the ReplicaSets.
         (("apps", "Deployment"), Part::Main) => bump_generation_if_changed("annotations", new, old),
         (("apps", "DaemonSet"), Part::Main) => {
             apps::daemon_set::update_template_generation(new, Some(old))
@@ -50,7 +52,7 @@ pub(super) fn prepare_update(kind: (&str, &str), new: &mut Value, old: &Value, p
     }
 }
 
-/// Raises the generation if a field of the metadata changes.
+/// Increments the object's generation if the given field of `metadata` has changed.
 fn bump_generation_if_changed(field: &str, new: &mut Value, old: &Value) {
     if new["metadata"][field] != old["metadata"][field] {
         let generation = old["metadata"]["generation"].as_i64().unwrap_or(0);
@@ -59,11 +61,12 @@ fn bump_generation_if_changed(field: &str, new: &mut Value, old: &Value) {
 }
 
 impl Resource {
-    /// Validates a new object that comes from a stored template, a static pod's file or
-    /// a node's settings.
+    /// Validates a new object that was generated from a stored template, a static pod's file or a
+    /// node's settings.
     ///
-    /// Those may be older than a rule. So this skips the portability rules, which only
-    /// keep manifests fit for Kubernetes, and applies all that components rely on.
+    /// Such a source may be older than a validation rule. So this function skips the portability
+    /// rules, which only ensure that a manifest also works on Kubernetes. It applies all rules that
+    /// Skiff's components rely on.
     pub fn validate_derived(&self, object: &Value) -> Vec<FieldError> {
         fn validate_without_portability<T: Validate + DeserializeOwned>(
             object: &Value,
@@ -85,7 +88,8 @@ impl Resource {
         }
     }
 
-    /// The errors of a new object that it lacked as it was `sent`, before mutating admission.
+    /// Returns the validation errors that mutating admission has introduced into a new object.
+    /// `sent` is the object before mutating admission. Errors that `sent` already had are left out.
     pub fn validate_mutations(&self, object: &Value, mut sent: Value) -> Vec<FieldError> {
         ratchet::drop_existing_errors(self.behaviour.validate_create(object), || {
             self.behaviour.prepare_create(&mut sent);
@@ -93,7 +97,8 @@ impl Resource {
         })
     }
 
-    /// Sets the time of a PersistentVolume's last change of phase, unless the client has.
+    /// Updates `status.lastPhaseTransitionTime` of a PersistentVolume when its phase changes,
+    /// unless the client has set a new time itself. Does nothing for other kinds.
     pub fn stamp_update(&self, new: &mut Value, old: &Value, now: jiff::Timestamp) {
         const TIME_FIELD: &str = "lastPhaseTransitionTime";
         if (self.group, self.plural) != ("", "persistentvolumes") {

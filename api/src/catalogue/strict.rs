@@ -1,7 +1,8 @@
-//! Strict field validation of JSON bodies.
+//! Finds duplicate and unknown fields in a JSON request body, for strict field validation.
 //!
-//! `serde_json::Value` silently keeps the last of two equal keys, and loses their
-//! order. So a visitor that keeps only key names reads the bytes again.
+//! `serde_json::Value` silently keeps only the last of two equal keys, and it loses the order of
+//! the keys. So this module parses the bytes a second time, with a visitor that looks only at the
+//! key names.
 
 use std::collections::HashSet;
 use std::fmt;
@@ -10,24 +11,27 @@ use serde::de::{DeserializeSeed, Deserializer, IgnoredAny, MapAccess, SeqAccess,
 
 use crate::shape::truncate_path;
 
-/// Number of reported fields, as upstream; a request body can have a million.
+/// The maximum number of fields that are reported, as in Kubernetes. A limit is needed because a
+/// request body can have a million invalid fields.
 const MAX_REPORTED_FIELDS: usize = 100;
 
-/// The paths of keys that occur more than once in their object, in upstream's
-/// spelling (`spec.containers[0].name`), each once. Empty for bytes that are
-/// not JSON: decoding them reports that.
+/// Returns the path of each key that occurs more than once in the same JSON object. The paths have
+/// Kubernetes' format, such as `spec.containers[0].name`.
+///
+/// If `body` is not valid JSON, the result is empty, because the decoder reports that error.
 pub fn duplicate_fields(body: &[u8]) -> Vec<String> {
     find_field_problems(body, &HashSet::new()).into_iter().map(|(_, path)| path).collect()
 }
 
-/// Messages about the `unknown` and duplicate fields of a body, in the order of the
-/// body and in the words of upstream's decoder. The content of unknown fields is
-/// ignored.
+/// Returns one message for each `unknown` field and each duplicate field of a request body. The
+/// messages follow the order of the body, and use the same words as Kubernetes. Problems inside an
+/// unknown field are not reported.
 pub fn field_problems(body: &[u8], unknown: &[String]) -> Vec<String> {
     let paths = unknown.iter().map(String::as_str).collect();
     let found = find_field_problems(body, &paths);
     let reported: HashSet<&str> = found.iter().map(|(_, path)| path.as_str()).collect();
-    // A body in an old shape was rewritten before its type saw it.
+    // A body in an old API version is converted before its fields are checked. So some unknown
+    // paths may not occur in the original body. Report these paths last.
     let moved = unknown.iter().filter(|path| !reported.contains(path.as_str()));
     let moved = moved.map(|path| (FieldProblem::Unknown, path.clone()));
     found
@@ -53,12 +57,12 @@ impl FieldProblem {
     }
 }
 
-/// Message about an unknown field.
+/// Builds the message that reports an unknown field in a request body.
 pub fn unknown_field(path: &str) -> String {
     format!("unknown field {path:?}")
 }
 
-/// Message about a duplicate field.
+/// Builds the message that reports a duplicate field in a request body.
 pub fn duplicate_field(path: &str) -> String {
     format!("duplicate field {path:?}")
 }
@@ -82,7 +86,8 @@ struct FieldProblemVisitor<'a> {
 }
 
 impl FieldProblemVisitor<'_> {
-    /// Visitor for the value at the current path.
+    /// Returns a visitor for the nested value at the current path. The new visitor shares this
+    /// visitor's state.
     fn nested_visitor(&mut self) -> FieldProblemVisitor<'_> {
         FieldProblemVisitor { path: self.path, found: self.found, unknown: self.unknown }
     }

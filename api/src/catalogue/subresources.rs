@@ -4,23 +4,23 @@ use super::{ScalePaths, Subresource};
 
 /// Verbs of a subresource that shows and edits a part of the object.
 pub(crate) const STATUS_VERBS: &[&str] = &["get", "patch", "update"];
-/// Verbs of a subresource that forwards any request.
+/// The verbs of a proxy subresource, which forwards requests with any HTTP method.
 pub(crate) const PROXY_VERBS: &[&str] = &["create", "delete", "get", "patch", "update"];
-/// Verbs of a subresource that upgrades to a stream.
+/// The verbs of a subresource that upgrades the connection to a stream, such as `pods/exec`.
 pub(crate) const STREAM_VERBS: &[&str] = &["create", "get"];
 
-/// `scale`, the same for every kind that counts replicas.
+/// The `scale` subresource, which is the same for every kind that has a number of replicas.
 pub(crate) const SCALE: Subresource =
     new_subresource("scale", "Scale", "autoscaling", "v1", STATUS_VERBS);
 
-/// Fields behind `scale` in most kinds.
+/// The fields that the `scale` subresource reads and writes in most kinds.
 pub(crate) const SCALE_PATHS: ScalePaths = ScalePaths {
     spec_replicas: "/spec/replicas",
     status_replicas: "/status/replicas",
     selector: "/spec/selector",
 };
 
-/// A subresource.
+/// Builds the catalogue's description of a subresource.
 pub(crate) const fn new_subresource(
     name: &'static str,
     kind: &'static str,
@@ -31,7 +31,7 @@ pub(crate) const fn new_subresource(
     Subresource { name, kind, group, version, verbs }
 }
 
-/// The `status` subresource of a kind.
+/// Builds the description of the `status` subresource for the given kind.
 pub(crate) const fn status(
     kind: &'static str,
     group: &'static str,

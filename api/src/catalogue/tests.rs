@@ -1,4 +1,4 @@
-//! Tests over the whole catalogue.
+//! Tests that apply to all kinds in the catalogue.
 
 use std::collections::HashSet;
 
@@ -37,7 +37,8 @@ fn views_point_to_entries() {
             resource.api_version()
         );
         assert_eq!(resource.stored().namespaced, resource.namespaced, "{}", resource.plural);
-        // A dropped version must not show objects twice in `get all`.
+        // A removed API version must have no category, or `kubectl get all` would show its objects
+        // twice.
         assert!(legacy.warning.is_none() || resource.categories.is_empty(), "{}", resource.plural);
     }
 }
@@ -60,7 +61,8 @@ fn current_groups_come_first() {
 #[test]
 fn entries_have_the_names_of_their_types() {
     for resource in all() {
-        // A view has the type of what it shows; what nobody can write has none.
+        // Skip views that borrow the type of the stored version, and kinds that cannot be created,
+        // because neither has a type of its own.
         if resource.legacy.is_some_and(|legacy| !legacy.own_type)
             || !resource.verbs.contains(&"create")
         {

@@ -1,7 +1,8 @@
-//! Behaviour of all built-in kinds, from a type of `k8s-openapi` and a few hooks.
+//! Implements the trait `Behaviour` for all built-in kinds, by combining a Rust type from
+//! `k8s-openapi` with a few hook functions.
 //!
-//! Callers pass objects as JSON values. Hooks get them as `T`, so that the
-//! compiler checks their fields.
+//! Callers pass objects as JSON values. The hooks receive the objects as the Rust type `T`, so that
+//! the compiler checks the field names.
 
 use std::marker::PhantomData;
 
@@ -22,28 +23,32 @@ use crate::untyped::Place as _;
 use crate::validation::meta::{check_update, validate_finalizer_domains, validate_new_metadata};
 use crate::validation::{self, MetaRules, names, ratchet};
 
-/// Checks a change: new, old, and which part is written.
+/// A function that validates an update. Its arguments are the new object, the old object, and the
+/// part of the object that the request writes.
 pub type ValidateUpdate<T> = fn(&T, &T, Part) -> Vec<FieldError>;
 
-/// A kind's own rules. Those of all metadata are checked before them.
+/// The validation rules that are specific to one kind. The common rules for `metadata` are checked
+/// first.
 pub(crate) trait Validate: Metadata<Ty = ObjectMeta> {
-    /// The scope of its objects and the format of their names.
+    /// Says whether objects of this kind are namespaced, and which format their names must have.
     const META: MetaRules = MetaRules::namespaced(names::subdomain_name);
 
-    /// Checks a new object.
+    /// Validates a new object, and adds each violation to `errors`.
     fn validate(errors: &mut Errors, object: &Self);
 
-    /// Checks a change. Most kinds add immutable fields and rules for their status.
+    /// Validates an update. By default, this applies the rules for a new object. Most kinds add
+    /// checks for immutable fields and for their status.
     fn validate_update(errors: &mut Errors, new: &Self, _old: &Self, _part: Part) {
         Self::validate(errors, new);
     }
 
-    /// All rules that a new object breaks.
+    /// Returns all validation errors of a new object.
     fn create_errors(&self) -> Vec<FieldError> {
         self.collect_errors(Errors::new())
     }
 
-    /// Runs the rules for a new object with the given collector.
+    /// Validates a new object, including its metadata, with the given error collector. Returns all
+    /// errors.
     fn collect_errors(&self, mut errors: Errors) -> Vec<FieldError> {
         validate_new_metadata(&mut errors, self.metadata(), Self::META);
         validate_finalizer_domains(&mut errors, self.metadata(), Self::GROUP, Self::KIND);
@@ -51,7 +56,7 @@ pub(crate) trait Validate: Metadata<Ty = ObjectMeta> {
         errors.into_vec()
     }
 
-    /// All rules that the change from `old` breaks.
+    /// Returns all validation errors of the update from `old` to this object.
     fn update_errors(&self, old: &Self, part: Part) -> Vec<FieldError> {
         check_update(self.metadata(), old.metadata(), |errors| {
             validate_finalizer_domains(errors, self.metadata(), Self::GROUP, Self::KIND);
@@ -60,30 +65,34 @@ pub(crate) trait Validate: Metadata<Ty = ObjectMeta> {
     }
 }
 
-/// Behaviour of a kind with the Rust type `T`.
+/// The hooks and settings that implement [`Behaviour`] for a kind with the Rust type `T`.
 pub struct Typed<T> {
     /// Sets the defaults of missing fields.
     pub default: Option<fn(&mut T)>,
-    /// Rules for a new object.
+    /// The hook that validates a new object.
     pub validate: Option<fn(&T) -> Vec<FieldError>>,
-    /// Rules for a change: new, old, and which part is written.
+    /// The hook that validates an update. It gets the new object, the old object, and the part that
+    /// the request writes.
     pub validate_update: Option<ValidateUpdate<T>>,
-    /// Sets fields of a new object that depend on others, including name and UID.
+    /// The hook that sets those fields of a new object that depend on other fields, such as the
+    /// name and the UID.
     pub prepare: Option<fn(&mut T)>,
-    /// Computes the status of a new object. Unlike `prepare`, it does not encode the rest again.
+    /// The hook that computes the initial status of a new object. Unlike `prepare`, it avoids
+    /// converting the rest of the object back to JSON.
     pub status: Option<fn(T) -> Value>,
-    /// Fields that creates and updates can write.
+    /// The rules that say which fields a create or an update can write.
     pub rules: Rules,
-    /// Columns and rows.
+    /// The columns and rows that `kubectl get` shows for this kind.
     pub printer: &'static Printer,
-    /// Fields that a field selector may name, as paths such as `spec.nodeName`.
+    /// The fields that a field selector may use, as paths such as `spec.nodeName`.
     pub selectable: &'static [&'static str],
-    /// Marker for the type.
+    /// Ties this struct to the Rust type `T`. The field stores no data.
     pub of: PhantomData<fn() -> T>,
 }
 
 impl<T> Typed<T> {
-    /// A kind without hooks: no defaults, no rules, name and age as columns.
+    /// The behaviour of a kind without hooks. Such a kind has no defaults and no validation rules
+    /// of its own, and `kubectl get` shows only the name and the age.
     pub const PLAIN: Typed<T> = Typed {
         default: None,
         validate: None,
@@ -96,7 +105,8 @@ impl<T> Typed<T> {
         of: PhantomData,
     };
 
-    /// [`Self::PLAIN`] with the kind's [`Validate`].
+    /// Returns [`Self::PLAIN`] with validation hooks that call the kind's implementation of
+    /// [`Validate`].
     pub(crate) const fn validated() -> Self
     where
         T: Validate,
@@ -121,9 +131,10 @@ where
 
     fn default(&self, object: &mut Value) {
         apply_typed_hook(object, self.default);
-        // A default may be a value that upstream's types leave out.
+        // The hook may have set an empty value that Kubernetes' Go types omit, so convert the
+        // object to canonical form again.
         if let Some(shape) = self.shape().filter(|_| self.default.is_some()) {
-            // A quantity that cannot be read is for validation to report.
+            // Ignore the error for a malformed quantity, because validation reports it.
             let _ = shape::canonicalize(object, shape);
         }
     }
@@ -137,7 +148,8 @@ where
             && let Ok(typed) = decode(object)
         {
             object.put(&["status"], status(typed));
-            // Admission may have left nulls. Validation reports a malformed quantity.
+            // Admission may have left null values, so convert the object to canonical form. Ignore
+            // the error for a malformed quantity, because validation reports it.
             let _ = self.shape().map(|shape| shape::canonicalize(object, shape));
         }
     }
@@ -161,7 +173,8 @@ where
     }
 
     fn validate_update(&self, object: &Value, old: &Value, part: Part) -> Vec<FieldError> {
-        // Of a binding, only the annotations come from the client.
+        // For a binding, only the metadata needs validation, because the annotations are the only
+        // part that comes from the client.
         let validate = self.validate_update.filter(|_| part != Part::Other("binding"));
         let Some(validate) = validate else { return validate_metadata_update(object, old) };
         validate_update_with_rules(self, object, old, &|new, old| {
@@ -190,7 +203,9 @@ where
     }
 }
 
-/// [`Behaviour::normalize`], compiled once for all kinds. `round_trip` passes the kind's type.
+/// Implements [`Behaviour::normalize`]. This function is not generic, so that it is compiled only
+/// once for all kinds. `round_trip` decodes the object into the kind's Rust type and encodes it
+/// again.
 fn normalize_by_round_trip(
     kind: &str,
     shape: Option<&'static Struct>,
@@ -213,15 +228,18 @@ fn normalize_by_round_trip(
     Ok(unknown)
 }
 
-/// [`Behaviour::schema`] of a built-in type.
+/// Returns the JSON schema of a built-in type for [`Behaviour::schema`], or `null` if the type has
+/// no shape.
 pub(crate) fn schema_of(shape: Option<&Struct>) -> Value {
     shape.map_or(Value::Null, |shape| schemas::root(&shape.full_name()))
 }
 
-/// The broken rules, or the reason why an object is not of its type.
+/// The outcome of validating an object. `Ok` contains the validation errors. `Err` means that the
+/// object could not be decoded into its Rust type.
 type ValidationResult = Result<Vec<FieldError>, FieldError>;
 
-/// [`Behaviour::validate_update`], compiled once for all kinds. `rules` takes the new object first.
+/// Implements [`Behaviour::validate_update`]. This function is not generic, so that it is compiled
+/// only once for all kinds. `rules` takes the new object and then the old object.
 fn validate_update_with_rules(
     kind: &dyn Behaviour,
     object: &Value,
@@ -235,7 +253,8 @@ fn validate_update_with_rules(
     if check(object, old).is_ok_and(|errors| errors.is_empty() || object == old) {
         return Vec::new();
     }
-    // The stored object may be older than a default or a rule.
+    // The stored object may have been written before a default or a rule existed. So apply the
+    // defaults to both objects, and report only the errors that the update adds.
     let [new, old] = [object, old].map(|object| {
         let mut object = object.clone();
         kind.default(&mut object);
@@ -249,8 +268,8 @@ fn validate_update_with_rules(
     }
 }
 
-/// Validates the metadata of a kind without rules of its own.
-pub(crate) fn validate_new_metadata(object: &Value) -> Vec<FieldError> {
+/// Validates the metadata of a new object whose kind has no validation rules of its own.
+pub(crate) fn validate_metadata_only(object: &Value) -> Vec<FieldError> {
     match decode_for_validation::<ObjectMeta>(&object["metadata"]) {
         Ok(meta) => {
             // The server has set or removed the namespace already.
@@ -263,7 +282,8 @@ pub(crate) fn validate_new_metadata(object: &Value) -> Vec<FieldError> {
 }
 
 pub(crate) fn validate_metadata_update(object: &Value, old: &Value) -> Vec<FieldError> {
-    // Errors that the stored object has already are excused.
+    // Unchanged metadata needs no check, because errors that the stored object already has are not
+    // reported.
     if object["metadata"] == old["metadata"] {
         return Vec::new();
     }
@@ -279,8 +299,8 @@ pub(crate) fn validate_metadata_update(object: &Value, old: &Value) -> Vec<Field
     }
 }
 
-/// Runs a hook over an object. Objects of the wrong type stay unchanged, and
-/// validation reports them later.
+/// Decodes the object into the type `T`, runs the hook on it, and writes the result back. An object
+/// that cannot be decoded is left unchanged, and validation reports it later.
 pub(super) fn apply_typed_hook<T: Serialize + DeserializeOwned>(
     object: &mut Value,
     hook: Option<fn(&mut T)>,
@@ -303,10 +323,12 @@ pub(super) fn decode_for_validation<T: DeserializeOwned>(object: &Value) -> Resu
     })
 }
 
-/// Text of the field at a dotted path, for field selectors.
+/// Returns the value of the object's `field` as text, for matching a field selector. `field` is a
+/// path such as `spec.nodeName`.
 fn selectable_field_value(object: &Value, field: &str) -> String {
     let path = match field {
-        // These names are not paths. The source of an event is in one of two fields.
+        // These selector names differ from the path of the field. The source of an Event can be in
+        // either of two fields.
         "source" if object["source"]["component"].as_str().is_none_or(str::is_empty) => {
             "reportingComponent"
         }
@@ -319,7 +341,7 @@ fn selectable_field_value(object: &Value, field: &str) -> String {
         Some(Value::String(text)) => text.clone(),
         Some(Value::Bool(flag)) => flag.to_string(),
         Some(Value::Number(number)) => number.to_string(),
-        // What is left out has its type's zero value.
+        // A missing field has the zero value of its type: `false`, `0` or an empty string.
         _ => match field {
             "spec.hostNetwork" | "spec.unschedulable" => "false".to_owned(),
             "status.replicas" | "status.successful" => "0".to_owned(),
@@ -328,9 +350,9 @@ fn selectable_field_value(object: &Value, field: &str) -> String {
     }
 }
 
-/// Error message for an object of the wrong type, in the words of Go's decoder,
-/// since users search for that text:
-/// `json: cannot unmarshal string into Go struct field Deployment.spec.replicas of type int32`.
+/// Builds the error message for an object that has a field of the wrong type. The message uses the
+/// words of Go's JSON decoder, because users search for that text: `json: cannot unmarshal string
+/// into Go struct field Deployment.spec.replicas of type int32`.
 fn decode_error_message(
     kind: &str,
     object: &Value,

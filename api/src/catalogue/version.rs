@@ -1,18 +1,22 @@
-//! Order of API versions: `v10`, `v2`, `v1`, `v2beta1`, `v1alpha1`, `foo`.
+//! Sorts API versions by preference, in the same order as Kubernetes.
+//!
+//! For example, these versions are in order: `v10`, `v2`, `v1`, `v2beta1`, `v1alpha1`, `foo`.
 
 use std::cmp::{Ordering, Reverse};
 
-/// Compares two versions. The preferred one is less.
+/// Compares two API versions. The preferred version is the lesser, so it sorts first.
 pub fn compare(left: &str, right: &str) -> Ordering {
     version_sort_key(left).cmp(&version_sort_key(right)).then_with(|| left.cmp(right))
 }
 
-/// Names of another form come last, in the order of the alphabet.
+/// Returns the key by which API versions are sorted. Names that do not look like `v1` or `v2beta1`
+/// sort last, and the caller orders them alphabetically.
 fn version_sort_key(version: &str) -> (bool, Reverse<(u8, u64, u64)>) {
     (parse_api_version(version).is_none(), Reverse(parse_api_version(version).unwrap_or_default()))
 }
 
-/// Stability, major version and number of the beta or alpha.
+/// Parses an API version such as `v2beta1` into its stability, its major version, and the number
+/// after `beta` or `alpha`. The stability is 2 for stable, 1 for beta and 0 for alpha.
 fn parse_api_version(version: &str) -> Option<(u8, u64, u64)> {
     let rest = version.strip_prefix('v')?;
     let end = rest.find(|c: char| !c.is_ascii_digit()).unwrap_or(rest.len());

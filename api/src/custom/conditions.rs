@@ -1,8 +1,8 @@
-//! Status of CustomResourceDefinitions: accepted names and conditions.
+//! Computes the status of a CustomResourceDefinition (CRD): its accepted names and conditions.
 //!
-//! A kind is served once its names are free. The names that a definition has got stay
-//! with it, whatever others ask for later; a definition whose names are taken gets
-//! them when they become free.
+//! A kind is served only after all of its names are accepted. A name is accepted if no other kind
+//! of the API group uses it. A CRD keeps its accepted names, even if another CRD requests them
+//! later. If a requested name is in use, the CRD gets the name when it becomes free.
 
 use std::collections::HashSet;
 
@@ -15,20 +15,21 @@ use crate::untyped::Place as _;
 
 const APPROVAL_CONDITION: &str = "KubernetesAPIApprovalPolicyConformant";
 
-/// Annotation with the approval of a kind in a group of Kubernetes itself.
+/// The annotation that shows whether the Kubernetes project has approved a CRD in one of the
+/// project's own API groups.
 pub const APPROVED: &str = "api-approved.kubernetes.io";
 
-/// The names that other kinds of the group have.
+/// The names that are already used by other kinds of the same API group.
 #[derive(Debug, Default)]
 pub struct Taken {
     /// Plural, singular and short names.
     pub resources: HashSet<String>,
-    /// Kinds and kinds of lists.
+    /// Names of kinds, such as `Widget`, and of their lists, such as `WidgetList`.
     pub kinds: HashSet<String>,
 }
 
 impl Taken {
-    /// Adds the names of a kind.
+    /// Records all names of one kind as taken.
     pub fn add(&mut self, names: &Names) {
         let resources = [&names.plural, &names.singular].into_iter().chain(&names.short_names);
         self.resources.extend(resources.filter(|name| !name.is_empty()).cloned());
@@ -37,8 +38,10 @@ impl Taken {
     }
 }
 
-/// Computes names and conditions of a definition. `now` is the time of a transition.
-/// Returns the status if it changes.
+/// Computes the accepted names and the conditions of a CRD. A condition whose state changes gets
+/// `now` as its `lastTransitionTime`.
+///
+/// Returns the new status, or `None` if the status is already up to date.
 pub fn plan_status(definition: &Value, taken: &Taken, now: &str) -> Option<Value> {
     let names_at = |path: &str| -> Names {
         let names = definition.pointer(path).cloned().unwrap_or_default();
@@ -99,7 +102,7 @@ pub fn plan_status(definition: &Value, taken: &Taken, now: &str) -> Option<Value
     match &conflict {
         Some((reason, message)) => {
             set(&mut status, NAMES_ACCEPTED, "False", reason, message, now);
-            // A kind that was served before stays so, under its old names.
+            // A kind that is already served continues to be served under its old names.
             if !holds(&status, ESTABLISHED) {
                 let message = "not all names are accepted";
                 set(&mut status, ESTABLISHED, "False", "NotAccepted", message, now);
@@ -120,12 +123,12 @@ pub fn plan_status(definition: &Value, taken: &Taken, now: &str) -> Option<Value
     (status != before).then_some(status)
 }
 
-/// Whether a condition is true.
+/// Whether the condition of the given type is `True` in a CRD's status.
 pub fn holds(status: &Value, r#type: &str) -> bool {
     conditions::is_true(conditions::of(status), r#type)
 }
 
-/// Sets a condition. Its time changes with its state.
+/// Sets a condition in a CRD's status. Its `lastTransitionTime` changes only if its state changes.
 pub fn set(status: &mut Value, r#type: &str, state: &str, reason: &str, message: &str, now: &str) {
     let condition = json!({
         "type": r#type, "status": state, "reason": reason, "message": message, "lastTransitionTime": now,
@@ -133,7 +136,7 @@ pub fn set(status: &mut Value, r#type: &str, state: &str, reason: &str, message:
     conditions::set(conditions::of_mut(status), condition);
 }
 
-/// Marks a definition whose deletion begins.
+/// Sets the condition `Terminating` on a CRD whose deletion has just been requested.
 pub fn terminate(definition: &mut Value, now: &str) {
     let message =
         "CustomResourceDefinition marked for deletion; CustomResource deletion will begin soon";
@@ -161,14 +164,16 @@ fn names_to_json(names: &Names) -> Value {
     Value::Object(value)
 }
 
-/// Whether the community of Kubernetes owns a group.
+/// Whether an API group is reserved for the Kubernetes project: `k8s.io`, `kubernetes.io` and their
+/// subdomains.
 pub fn is_protected(group: &str) -> bool {
     ["k8s.io", "kubernetes.io"]
         .iter()
         .any(|domain| group == *domain || group.ends_with(&format!(".{domain}")))
 }
 
-/// State, reason and message of the condition about the approval, if the group needs it.
+/// Returns the state, reason and message of the condition that shows whether a CRD is approved.
+/// Returns `None` if the CRD's group is not protected, and therefore needs no approval.
 fn approval_condition(definition: &Value) -> Option<(&'static str, &'static str, String)> {
     let group = definition.pointer("/spec/group").and_then(Value::as_str).unwrap_or_default();
     if !is_protected(group) {

@@ -1,8 +1,8 @@
-//! Defaulting by a schema.
+//! Sets the default values that a schema defines for the missing fields of an object.
 //!
-//! Defaults multiply: each item of a list gets them, also an item of a list that is itself
-//! a default. So defaulting stops when it has added more than can be stored, and the write
-//! is refused for its size.
+//! Defaults can make an object very large. Each item of a list gets them, even if the list is
+//! itself a default. Defaulting therefore stops when it has added more bytes than can be stored.
+//! The write is then rejected because the object is too large.
 
 use std::collections::HashMap;
 
@@ -10,32 +10,33 @@ use serde_json::{Map, Value};
 
 use super::schema::{Schema, Type};
 
-/// Greatest size of a stored object, in bytes of JSON.
+/// Maximum size of a stored object, in bytes of JSON.
 pub const MAX_OBJECT_BYTES: usize = 4 << 20;
 
-/// Sets the defaults of missing fields, also inside of defaults. A `null` where the
-/// schema allows none counts as a missing field.
+/// Gives each missing field its default, including the missing fields inside a default. A `null`
+/// counts as a missing field, unless the schema allows `null`.
 pub fn default(value: &mut Value, schema: &Schema) {
     Defaulter::default().set_defaults(value, schema);
 }
 
-/// As [`default`], but a `null` with a type and without a default stays.
+/// Like [`default`], but for the result of a server-side apply: a `null` is kept if its field has a
+/// type and no default.
 pub(super) fn default_after_apply(value: &mut Value, schema: &Schema) {
     Defaulter { keeps_nulls: true, ..Defaulter::default() }.set_defaults(value, schema);
 }
 
-/// Sets defaults, and counts their size.
+/// Sets the defaults of a schema in a value, and counts how many bytes they add.
 #[derive(Default)]
 pub(super) struct Defaulter {
     added_bytes: usize,
     keeps_nulls: bool,
-    /// Indexes of the properties with defaults, by the schema's address. Otherwise each item
-    /// of a list would cost as much as its schema has properties.
+    /// For the address of each schema, the indexes of its properties that have a default. Without
+    /// this cache, all properties of the schema would be scanned again for each item of a list.
     properties_with_defaults: HashMap<*const Schema, Vec<usize>>,
 }
 
 impl Defaulter {
-    /// Whether it has stopped.
+    /// Whether defaulting has stopped because it has added more bytes than can be stored.
     pub(super) fn has_exceeded_size_limit(&self) -> bool {
         self.added_bytes > MAX_OBJECT_BYTES
     }
@@ -55,6 +56,8 @@ impl Defaulter {
     }
 
     fn set_object_defaults(&mut self, map: &mut Map<String, Value>, schema: &Schema) {
+        // Remove each `null` that is not allowed, unless a default replaces it below or the caller
+        // wants to keep it.
         map.retain(|name, value| {
             !value.is_null()
                 || schema.field(name).is_none_or(|field| {
@@ -84,7 +87,8 @@ impl Defaulter {
         }
     }
 
-    /// Replaces a `null` that the schema does not allow by its default, and goes on inside.
+    /// If the value is a `null` that the schema does not allow, replaces it with the default. Then
+    /// sets the defaults inside the value.
     fn replace_null_and_set_defaults(&mut self, value: &mut Value, schema: &Schema) {
         if value.is_null()
             && !schema.nullable
@@ -98,10 +102,10 @@ impl Defaulter {
     }
 }
 
-/// The quotes and the colon of a key.
+/// The number of bytes that JSON adds to each key of an object: two quotes and a colon.
 const KEY_PUNCTUATION_BYTES: usize = 3;
 
-/// A lower bound of a value's length as JSON.
+/// Estimates the length of a value as JSON, in bytes. The real length is never smaller.
 pub fn least_bytes(value: &Value) -> usize {
     match value {
         Value::String(text) => text.len() + 2,

@@ -1,8 +1,8 @@
-//! CustomResourceDefinitions as the API server uses them.
+//! The parsed form in which the API server uses a CustomResourceDefinition (CRD).
 //!
-//! A definition is read from its stored bytes, which it keeps. Schemas make up nearly
-//! all of it, and most kinds of a cluster are hardly ever used: a schema is compiled
-//! when the first object needs it.
+//! A [`Definition`] is parsed from the CRD's stored bytes, and keeps these bytes. Schemas make up
+//! nearly all of a CRD, and most kinds of a cluster are rarely used. A schema is therefore compiled
+//! only when the first object needs it.
 
 use std::fmt;
 use std::sync::{Arc, OnceLock};
@@ -13,44 +13,45 @@ use serde_json::Value;
 use super::rules::Rules;
 use super::schema::Schema;
 
-/// Stored bytes of a definition.
+/// The JSON bytes of a CRD, as they are in the store.
 pub type Source = Arc<dyn AsRef<[u8]> + Send + Sync>;
 
 /// One CustomResourceDefinition.
 pub struct Definition {
-    /// Its name, `PLURAL.GROUP`.
+    /// The CRD's name, in the form `PLURAL.GROUP`.
     pub name: String,
-    /// Its uid, which no other definition of that name has.
+    /// The CRD's UID. It distinguishes this CRD from earlier and later CRDs of the same name.
     pub uid: String,
     /// The API group.
     pub group: String,
     /// The names under which the kind is served.
     pub names: Names,
-    /// Whether objects live in namespaces.
+    /// Whether the custom resources of this kind belong to namespaces.
     pub namespaced: bool,
-    /// Whether the kind is served.
+    /// Whether the CRD's condition `Established` is true, which means that its kind is served.
     pub established: bool,
-    /// Whether it has all names that it asks for.
+    /// Whether all names in the CRD's `spec.names` have been accepted.
     pub has_all_names: bool,
-    /// Whether the definition is being deleted.
+    /// Whether the CRD is being deleted.
     pub terminating: bool,
-    /// Whether its objects have to be deleted before it.
+    /// Whether the CRD has the finalizer that keeps it until its custom resources are deleted.
     pub awaits_cleanup: bool,
-    /// Number of changes of its specification.
+    /// The CRD's `metadata.generation`, which increases with each change of its `spec`.
     pub generation: i64,
-    /// Whether unknown fields are kept in all objects, as with `v1beta1`.
+    /// Whether all objects keep their unknown fields (`spec.preserveUnknownFields`), as they did
+    /// with CRDs of the API version `v1beta1`.
     pub preserves_unknown: bool,
     /// Whether a webhook converts objects between versions.
     pub converts_by_webhook: bool,
-    /// Its versions, in order of preference.
+    /// The versions of the custom kind, in the order of `spec.versions`.
     pub versions: Vec<Version>,
-    /// The revision that wrote it.
+    /// The store revision at which the CRD was last written.
     pub revision: u64,
     conversion: OnceLock<Value>,
     source: Source,
 }
 
-/// Names of a kind.
+/// The names of a custom kind, as in a CRD's `spec.names`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Names {
@@ -58,11 +59,11 @@ pub struct Names {
     pub plural: String,
     /// Singular name, such as `widget`.
     pub singular: String,
-    /// Short names.
+    /// Abbreviations that clients such as kubectl accept instead of the plural name.
     pub short_names: Vec<String>,
     /// Kind, such as `Widget`.
     pub kind: String,
-    /// Kind of a list.
+    /// The kind of a list of these objects, such as `WidgetList`.
     pub list_kind: String,
     /// Categories, such as `all`.
     pub categories: Vec<String>,
@@ -72,21 +73,21 @@ pub struct Names {
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Version {
-    /// Its name, such as `v1`.
+    /// The name of the version, such as `v1`.
     pub name: String,
-    /// Whether clients can use it.
+    /// Whether the API server serves this version to clients.
     pub served: bool,
-    /// Whether objects are stored in it.
+    /// Whether this is the version in which objects are stored.
     pub storage: bool,
-    /// Whether requests get a warning.
+    /// Whether this version is deprecated, so that each request for it gets a warning.
     pub deprecated: bool,
-    /// Text of the warning.
+    /// The text that replaces the default deprecation warning.
     pub deprecation_warning: Option<String>,
     /// The subresources `status` and `scale`.
     pub subresources: Subresources,
-    /// Columns of `kubectl get`.
+    /// The columns that `kubectl get` shows in addition to the name.
     pub additional_printer_columns: Vec<PrinterColumn>,
-    /// Fields for field selectors.
+    /// The fields that clients can use in field selectors.
     pub selectable_fields: Vec<SelectableField>,
     #[serde(skip)]
     schema: OnceLock<Schema>,
@@ -94,25 +95,25 @@ pub struct Version {
     rules: OnceLock<Option<Rules>>,
 }
 
-/// Subresources of a version.
+/// The subresources that a CRD enables for one of its versions.
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(default)]
 pub struct Subresources {
-    /// Set if there is a `status`.
+    /// `Some` if the `status` subresource is enabled.
     pub status: Option<serde::de::IgnoredAny>,
-    /// The fields behind `scale`.
+    /// The paths of the fields that the `scale` subresource uses, or `None` if it is disabled.
     pub scale: Option<Scale>,
 }
 
-/// Paths of the fields behind `scale`, such as `.spec.replicas`.
+/// Paths of the fields that the `scale` subresource reads and writes, such as `.spec.replicas`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Scale {
-    /// The desired number.
+    /// Path of the field that contains the desired number of replicas.
     pub spec_replicas_path: String,
-    /// The observed number.
+    /// Path of the field that contains the observed number of replicas.
     pub status_replicas_path: String,
-    /// The selector, as text.
+    /// Path of the field that contains the label selector as a string.
     pub label_selector_path: Option<String>,
 }
 
@@ -120,28 +121,29 @@ pub struct Scale {
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct PrinterColumn {
-    /// Header.
+    /// The text in the column's header.
     pub name: String,
-    /// `string`, `integer`, `number`, `boolean` or `date`.
+    /// The type of the column's values: `string`, `integer`, `number`, `boolean` or `date`.
     pub r#type: String,
-    /// Format of the type.
+    /// An OpenAPI format that describes the column's type more exactly, such as `int32`.
     pub format: String,
-    /// Meaning of the column.
+    /// A description of the column for human readers.
     pub description: String,
-    /// 0 is always shown, others with `-o wide`.
+    /// A column with priority 0 is always shown. Other columns are shown only with `-o wide`.
     pub priority: i32,
-    /// Path of the value.
+    /// The JSONPath expression that selects the column's value in an object.
     pub json_path: String,
 }
 
-/// A field for field selectors.
+/// A field of a custom resource that clients can use in field selectors.
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct SelectableField {
-    /// Its path, such as `.spec.color`.
+    /// The path of the field, such as `.spec.color`.
     pub json_path: String,
 }
 
+/// The fields of a stored CRD that are parsed immediately. They do not include the schemas.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct Stored {
@@ -191,7 +193,7 @@ struct Condition {
     status: String,
 }
 
-/// The part of a definition with the schemas.
+/// A stored CRD, reduced to the fields that lead to the schemas of its versions.
 #[derive(Deserialize)]
 struct Schemas {
     spec: SchemasSpec,
@@ -208,6 +210,7 @@ struct SchemaVersion {
     schema: Option<Validation>,
 }
 
+/// The field `schema` of a CRD version, which Kubernetes calls `CustomResourceValidation`.
 #[derive(Deserialize)]
 struct Validation {
     #[serde(rename = "openAPIV3Schema")]
@@ -215,7 +218,8 @@ struct Validation {
 }
 
 impl Definition {
-    /// Reads a stored definition, written at `revision`.
+    /// Parses a CRD from its stored bytes. `revision` is the store revision at which it was
+    /// written.
     pub fn read(source: Source, revision: u64) -> Result<Self, String> {
         let stored: Stored =
             serde_json::from_slice((*source).as_ref()).map_err(|error| error.to_string())?;
@@ -245,8 +249,9 @@ impl Definition {
         })
     }
 
-    /// The definition without its bytes and schemas, with `version` as the first. That is
-    /// enough for the last events of a watch.
+    /// Returns an outline of this CRD: a small copy without the stored bytes and the schemas. Its
+    /// versions are `version` and then the storage version. An outline is enough to send the last
+    /// events of a watch after the CRD or the version has been deleted.
     pub(super) fn to_outline(&self, version: &Version) -> Self {
         let without_description =
             |column: &PrinterColumn| PrinterColumn { description: String::new(), ..column.clone() };
@@ -275,44 +280,45 @@ impl Definition {
         }
     }
 
+    /// Whether this is only the small copy that remains after the CRD or a version was deleted.
     pub(super) fn is_outline(&self) -> bool {
         self.size() == 0
     }
 
     /// The version in which objects are stored.
     pub fn storage(&self) -> &Version {
-        // Validation allows exactly one.
+        // Validation ensures that exactly one version is the storage version.
         static EMPTY_VERSION: std::sync::LazyLock<Version> =
             std::sync::LazyLock::new(Version::default);
         self.versions.iter().find(|version| version.storage).unwrap_or(&EMPTY_VERSION)
     }
 
-    /// Its size in bytes.
+    /// The size of the CRD's stored JSON, in bytes.
     pub fn size(&self) -> usize {
         (*self.source).as_ref().len()
     }
 
-    /// The version of that name.
+    /// Returns the version with the given name, or `None` if the CRD has no such version.
     pub fn version(&self, name: &str) -> Option<&Version> {
         self.versions.iter().find(|version| version.name == name)
     }
 
-    /// The compiled schema of a version.
+    /// Returns the schema of a version. The first call compiles the schema.
     pub fn schema<'a>(&self, version: &'a Version) -> &'a Schema {
         version.schema.get_or_init(|| match self.raw_schema(&version.name) {
             Some(schema) => Schema::read(&schema),
-            // Only definitions of `v1beta1` may have none.
+            // Only CRDs of the API version `v1beta1` may have no schema.
             None => Schema { preserves_unknown: true, ..Schema::default() },
         })
     }
 
-    /// The validation rules of a version, if it has any.
+    /// Returns the compiled CEL validation rules of a version, or `None` if it has no rules.
     pub fn rules<'a>(&self, version: &'a Version) -> Option<&'a Rules> {
         let compile_rules = || Rules::new(&self.raw_schema(&version.name)?);
         version.rules.get_or_init(compile_rules).as_ref()
     }
 
-    /// `spec.conversion` as it was written.
+    /// Returns the CRD's `spec.conversion` as JSON, or `null` if the CRD does not have this field.
     pub fn conversion(&self) -> &Value {
         self.conversion.get_or_init(|| self.parse_conversion().unwrap_or_default())
     }
@@ -329,7 +335,7 @@ impl Definition {
         serde_json::from_slice::<Stored>((*self.source).as_ref()).ok()?.spec.conversion
     }
 
-    /// The schema of a version as it was written.
+    /// Returns the `openAPIV3Schema` of a version as uncompiled JSON, or `None` if there is none.
     pub fn raw_schema(&self, version: &str) -> Option<Value> {
         let schemas: Schemas = serde_json::from_slice((*self.source).as_ref()).ok()?;
         let matching =
@@ -338,7 +344,7 @@ impl Definition {
     }
 }
 
-/// Schemas can be very long.
+/// Prints only the CRD's name and revision, because its schemas can be very long.
 impl fmt::Debug for Definition {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Definition({} at {})", self.name, self.revision)

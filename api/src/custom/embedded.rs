@@ -1,5 +1,7 @@
-//! Type and metadata of a custom object, and of the whole objects inside of it
-//! (`x-kubernetes-embedded-resource`). No schema describes these fields.
+//! Decodes and validates `apiVersion`, `kind` and `metadata`, which no schema describes.
+//!
+//! These fields are at the top of each custom resource. They are also in each *embedded resource*,
+//! which is a complete object inside another object (`x-kubernetes-embedded-resource`).
 
 use std::collections::HashSet;
 
@@ -12,8 +14,8 @@ use crate::field::{Errors, FieldError, Path, fill_text, text};
 use crate::shape::{self, Shape, Struct};
 use crate::validation::{MetaRules, generic_create, names};
 
-/// Reads metadata as its type, which the server relies on, and returns its unknown
-/// fields.
+/// Decodes an object's `metadata` as `ObjectMeta` and writes it back, because the API server relies
+/// on that type. Returns the paths of the unknown fields in the metadata.
 pub(super) fn normalize_metadata(
     object: &mut Map<String, Value>,
     path: &str,
@@ -39,7 +41,8 @@ pub(super) fn normalize_metadata(
         .collect())
 }
 
-/// Reads the metadata of embedded objects as its type.
+/// Decodes the `metadata` of each embedded resource as `ObjectMeta` and writes it back. Adds the
+/// paths of unknown metadata fields to `unknown`. Fails if an `apiVersion` or `kind` is no string.
 pub(super) fn normalize_resources(
     value: &mut Value,
     schema: &Schema,
@@ -84,7 +87,8 @@ pub(super) fn normalize_resources(
     Ok(())
 }
 
-/// Checks type and metadata of embedded objects. Those that `old` has already pass.
+/// Validates `apiVersion`, `kind` and `metadata` of each embedded resource. A resource is skipped
+/// if the stored object `old` already contains a resource with the same values in these fields.
 pub(super) fn validate_resources(
     object: &Value,
     old: Option<&Value>,
@@ -119,7 +123,8 @@ pub(super) fn validate_resources(
     errors
 }
 
-/// Visits the embedded objects. The root has no `path`, and is none of them.
+/// Calls `visit` with each embedded resource in `value`, and with its path. `path` is `None` for
+/// the top-level object, which does not count as an embedded resource.
 fn for_each_embedded_resource<'v>(
     value: &'v Value,
     schema: &Schema,
@@ -171,7 +176,7 @@ fn validate_type_and_metadata(object: &Value) -> Vec<FieldError> {
     }
     let mut errors = errors.into_vec();
     if let Some(Ok(mut meta)) = object.get("metadata").map(skiff_codec::decode::<ObjectMeta>) {
-        // A template needs no name.
+        // An embedded resource can be a template, so its name is optional.
         fill_text(&mut meta.name, "unnamed");
         let namespaced = !text(&meta.namespace).is_empty();
         errors.extend(generic_create(

@@ -1,8 +1,9 @@
-//! Custom kinds as entries of the catalogue.
+//! Creates the catalogue entries for custom kinds.
 //!
-//! An entry lives as long as the program. Its names never change, so it is made once
-//! for each distinct set of them; schema and columns are behind a lock and follow the
-//! definition. When the definition goes, the entry keeps only its outline.
+//! A catalogue entry is never freed, and its names never change. So only one entry is created for
+//! each distinct set of names, and it is reused. The entry's schema and columns are behind a lock,
+//! and are replaced when the CRD changes. When the CRD is deleted, the entry keeps only an outline
+//! of the CRD, which is a small copy without the schemas.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -12,14 +13,14 @@ use super::kind::{CustomKindBehaviour, Kind};
 use crate::catalogue::subresources::{SCALE, status};
 use crate::catalogue::{Resource, ScalePaths, version};
 
-/// The entries of custom kinds, each made once.
+/// The catalogue entries of all custom kinds. Each entry is created only once, and then reused.
 #[derive(Default)]
 pub struct Entries {
     by_key: HashMap<EntryKey, (&'static Resource, &'static CustomKindBehaviour)>,
     interned_strings: HashMap<String, &'static str>,
 }
 
-/// Everything that an entry says beside its behaviour.
+/// The properties of a catalogue entry that never change, which are all except its behaviour.
 #[derive(PartialEq, Eq, Hash)]
 struct EntryKey {
     group: String,
@@ -32,7 +33,7 @@ struct EntryKey {
 }
 
 impl Entries {
-    /// The entries of a definition, one for each served version.
+    /// Returns the catalogue entries of a CRD, one for each served version.
     pub fn of(&mut self, definition: &Arc<Definition>) -> Vec<&'static Resource> {
         let versions = definition.versions.iter().enumerate().filter(|(_, version)| version.served);
         let mut versions: Vec<_> = versions.collect();
@@ -43,8 +44,11 @@ impl Entries {
         kinds.map(|kind| self.ensure_entry(kind)).collect()
     }
 
-    /// Releases all definitions but the `current` ones. Requests that are under way may still
-    /// use any entry, so it follows its definition as long as that has its version.
+    /// Drops the references to all CRDs except those in `current`, so that their memory is freed.
+    ///
+    /// A running request may still use any entry. An entry therefore switches to the current state
+    /// of its CRD if that CRD still has the entry's version. Otherwise the entry keeps only an
+    /// outline.
     pub fn retain<'a>(&mut self, current: impl Iterator<Item = &'a Arc<Definition>>) {
         let current: HashMap<_, _> = current.map(|crd| ((&crd.name, &crd.uid), crd)).collect();
         for (_, custom) in self.by_key.values() {
@@ -139,6 +143,7 @@ impl Entries {
         names.leak()
     }
 
+    /// Returns a copy of `text` that is never freed. Equal strings share one copy.
     fn intern_string(&mut self, text: &str) -> &'static str {
         if let Some(interned) = self.interned_strings.get(text) {
             return interned;

@@ -1,7 +1,7 @@
-//! Formats of strings.
+//! Checks strings against the `format` of their schema, such as `email` or `date-time`.
 //!
-//! Only the formats that upstream checks for custom resources are here. Others, such
-//! as `int-or-string`, are information for readers of the schema.
+//! This file contains only the formats that Kubernetes checks for custom resources. Other formats,
+//! such as `int-or-string`, are only information for readers of the schema.
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 
@@ -10,11 +10,11 @@ use crate::validation::names;
 /// A format that strings are checked against.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Format {
-    /// 24 hexadecimal digits.
+    /// A BSON object ID, which consists of 24 hexadecimal digits.
     ObjectId,
     /// A URI with a scheme, or an absolute path.
     Uri,
-    /// An address of a mailbox.
+    /// An email address.
     Email,
     /// A host name.
     Hostname,
@@ -22,13 +22,13 @@ pub enum Format {
     Ipv4,
     /// An IPv6 address.
     Ipv6,
-    /// An address with the length of its prefix.
+    /// An IP address with a prefix length, such as `10.0.0.0/8`.
     Cidr,
-    /// A hardware address.
+    /// A MAC address, such as `00:11:22:33:44:55`.
     Mac,
-    /// A UUID, of the given version or of any.
+    /// A UUID of the given version. `None` allows every version.
     Uuid(Option<char>),
-    /// An ISBN with 10 or 13 digits.
+    /// An ISBN with the given number of digits. `None` allows both 10 and 13 digits.
     Isbn(Option<usize>),
     /// The number of a credit card.
     CreditCard,
@@ -40,11 +40,11 @@ pub enum Format {
     RgbColor,
     /// Bytes in base64.
     Byte,
-    /// A date.
+    /// A date, such as `2026-01-31`.
     Date,
     /// A duration such as `22 ns` or `1h30m`.
     Duration,
-    /// A time in RFC 3339.
+    /// A date and time in the format of RFC 3339, such as `2026-01-31T10:00:00Z`.
     DateTime,
     /// A DNS label.
     ShortName,
@@ -53,7 +53,7 @@ pub enum Format {
 }
 
 impl Format {
-    /// The format of that name, if it is checked.
+    /// Returns the format with the given name, or `None` if Kubernetes does not check that format.
     pub fn named(name: &str) -> Option<Self> {
         Some(match name.replace('-', "").as_str() {
             "bsonobjectid" => Self::ObjectId,
@@ -85,7 +85,7 @@ impl Format {
         })
     }
 
-    /// Whether a text has the format.
+    /// Whether `text` is valid in this format.
     pub fn accepts(self, text: &str) -> bool {
         match self {
             Self::ObjectId => text.len() == 24 && is_hex(text),
@@ -118,7 +118,7 @@ impl Format {
         }
     }
 
-    /// The name in messages.
+    /// Returns the name of this format as it appears in error messages.
     pub fn name(self) -> &'static str {
         match self {
             Self::ObjectId => "bsonobjectid",
@@ -154,8 +154,8 @@ fn is_hex(text: &str) -> bool {
     text.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
-/// Whether a text has groups of digits of these lengths, with a hyphen or a blank
-/// between them or nothing.
+/// Whether `text` consists of groups of digits with the given lengths. Two groups may be separated
+/// by one hyphen or one space.
 fn is_digit_groups(text: &str, lengths: &[usize]) -> bool {
     let mut remaining = text;
     for (index, length) in lengths.iter().enumerate() {
@@ -248,7 +248,7 @@ fn is_isbn(text: &str, digits: Option<usize>) -> bool {
     }
 }
 
-/// The Luhn check over 13 to 19 digits.
+/// Whether `text` has 13 to 19 digits with a correct Luhn checksum. Hyphens and spaces are ignored.
 fn is_credit_card(text: &str) -> bool {
     let digits: Vec<u32> = text.chars().filter_map(|c| c.to_digit(10)).collect();
     let separators = text.chars().filter(|c| !c.is_ascii_digit());
@@ -270,7 +270,7 @@ fn is_rgb(text: &str) -> bool {
     parts.len() == 3 && parts.iter().all(|part| part.parse::<u8>().is_ok())
 }
 
-/// Go's durations (`1h30m`), and numbers with a unit in words (`3 days`).
+/// Whether `text` is a duration in Go's format (`1h30m`), or with units as words (`3 days`).
 fn is_duration(text: &str) -> bool {
     const UNITS: &[&str] = &[
         "ns",
@@ -322,7 +322,7 @@ fn is_duration(text: &str) -> bool {
 }
 
 fn is_date_time(text: &str) -> bool {
-    // A date alone is no time.
+    // The date must be followed by a separator and a time of day.
     text.get(10..11).is_some_and(|separator| matches!(separator, "T" | "t" | " "))
         && text.parse::<jiff::Timestamp>().is_ok()
 }

@@ -1,20 +1,24 @@
-//! Lists of the type `map`, whose items are identified by the values of some fields.
+//! Finds items by their keys in lists that have `x-kubernetes-list-type: map`.
+//!
+//! The schema of such a list specifies some key fields, whose values identify an item.
 
 use std::collections::HashMap;
 
 use serde_json::Value;
 
-/// The items of a list before an update, by their keys.
+/// The items that a list had before an update, indexed by the values of their key fields.
 pub(super) struct OldItems<'v, 'k, K> {
     by_key: HashMap<Vec<Option<&'v Value>>, &'v Value>,
     keys: &'k [K],
 }
 
 impl<'v, 'k, K: AsRef<str>> OldItems<'v, 'k, K> {
-    /// Without `keys` no item is found.
+    /// Indexes the items of the list `old` by the fields in `keys`. If `keys` is empty, `find`
+    /// never returns an item.
     pub(super) fn new(old: Option<&'v Value>, keys: &'k [K]) -> Self {
         let items = old.and_then(Value::as_array).filter(|_| !keys.is_empty());
-        // Of items with the same keys the first counts.
+        // Insert the items in reverse order, so that the first item wins if several have the same
+        // keys.
         let items = items.into_iter().flatten().rev();
         Self {
             by_key: items.filter_map(|item| Some((key_values(item, keys)?, item))).collect(),
@@ -22,7 +26,7 @@ impl<'v, 'k, K: AsRef<str>> OldItems<'v, 'k, K> {
         }
     }
 
-    /// The old item with the same keys.
+    /// Returns the old item whose key fields have the same values as those of `item`.
     pub(super) fn find(&self, item: &'v Value) -> Option<&'v Value> {
         if self.by_key.is_empty() {
             return None;
@@ -31,8 +35,9 @@ impl<'v, 'k, K: AsRef<str>> OldItems<'v, 'k, K> {
     }
 }
 
-/// Returns the values of an item's key fields, or `None` if the keys outnumber its fields by more
-/// than `MAX_MISSING`. The limit keeps the work proportional to the size of the object.
+/// Returns the values of an item's key fields. Returns `None` if the number of keys exceeds the
+/// number of the item's fields by more than `MAX_MISSING`. This limit keeps the work proportional
+/// to the size of the object.
 pub(super) fn key_values<'v>(
     item: &'v Value,
     keys: &[impl AsRef<str>],

@@ -1,5 +1,6 @@
-//! Behaviour of a custom kind: its objects are read, validated, converted and printed by
-//! the current definition.
+//! The behaviour of a custom kind: decoding, validating, converting and printing its objects.
+//!
+//! Each of these steps follows the current state of the kind's CRD.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -19,7 +20,7 @@ use crate::managed::FieldTypes;
 use crate::shape::Struct;
 use crate::table;
 
-/// One served version of a definition. Cheap to clone.
+/// One served version of a custom kind, together with its CRD. Cloning a `Kind` is cheap.
 #[derive(Debug, Clone)]
 pub struct Kind {
     pub(super) definition: Arc<Definition>,
@@ -27,12 +28,12 @@ pub struct Kind {
 }
 
 impl Kind {
-    /// The definition.
+    /// Returns the CRD that defines this kind.
     pub fn definition(&self) -> &Arc<Definition> {
         &self.definition
     }
 
-    /// This version.
+    /// Returns the CRD's settings for this version of the kind.
     pub fn version(&self) -> &Version {
         &self.definition.versions[self.version_index]
     }
@@ -42,15 +43,17 @@ impl Kind {
         self.definition.schema(self.version())
     }
 
-    /// `GROUP/VERSION` of this version.
+    /// Returns the `apiVersion` of this version's objects, in the form `GROUP/VERSION`.
     pub fn api_version(&self) -> String {
         format!("{}/{}", self.definition.group, self.version().name)
     }
 
-    /// Whether stored bytes are what clients of this version get: they have this
-    /// version, and were written under the current schema.
+    /// Whether an object's stored bytes can be sent unchanged to clients of this version. This is
+    /// true if the object is stored in this version, and was written after the last change of the
+    /// CRD.
     pub fn serves_as_stored(&self, bytes: &[u8]) -> bool {
-        // Only kind, version and revision stand before this point.
+        // A stored object begins with its kind, API version and resource version, so the first 1024
+        // bytes contain all three.
         let head = &bytes[..bytes.len().min(1024)];
         let text = std::str::from_utf8(head).unwrap_or_else(|error| {
             std::str::from_utf8(&head[..error.valid_up_to()]).unwrap_or_default()
@@ -66,7 +69,8 @@ impl Kind {
             && revision.is_none_or(|revision| revision > self.definition.revision)
     }
 
-    /// Sets the defaults of a stored object that were added after it was written.
+    /// Completes a stored object with the defaults that were added to the schema after the object
+    /// was written.
     pub fn default_stored(&self, object: &mut Value) {
         if !self.definition.preserves_unknown {
             let stored_version =
@@ -77,25 +81,26 @@ impl Kind {
         }
     }
 
-    /// Sets the defaults after a server-side apply. As upstream, a `null` does not count as a
-    /// missing field there, so validation refuses it unless admission replaces it.
+    /// Sets the defaults after a server-side apply. As in Kubernetes, a `null` does not count as a
+    /// missing field in this case. So validation rejects the `null`, unless admission replaces it.
     pub fn default_applied(&self, object: &mut Value) {
         if !self.definition.preserves_unknown {
             default::default_after_apply(object, self.schema());
         }
     }
 
-    /// Gives an object this version, and removes fields that it does not have.
+    /// Converts an object to this version: sets its `apiVersion`, and removes the fields that this
+    /// version's schema does not have.
     pub fn take_version(&self, object: &mut Value) {
         self.convert_without_webhook(object, self.version());
     }
 
-    /// `GROUP/VERSION` of stored objects.
+    /// Returns the `apiVersion` in which objects are stored, in the form `GROUP/VERSION`.
     pub fn storage_version(&self) -> String {
         format!("{}/{}", self.definition.group, self.definition.storage().name)
     }
 
-    /// The object in the version in which it is stored.
+    /// Converts an object of this version to the version in which objects are stored.
     pub fn to_storage<'a>(&self, object: &'a Value) -> Cow<'a, Value> {
         let storage = self.definition.storage();
         if storage.name == self.version().name {
@@ -106,7 +111,8 @@ impl Kind {
         Cow::Owned(object)
     }
 
-    /// The definition's own warning, or one that names the best newer version.
+    /// Returns the deprecation warning that the CRD specifies for this version. Without one,
+    /// returns a default warning, which recommends the best newer version if there is any.
     pub(super) fn deprecation_warning(&self) -> String {
         let Definition { group, names, versions, .. } = &*self.definition;
         let this_version = self.version();
@@ -124,8 +130,8 @@ impl Kind {
         }
     }
 
-    /// Converts an object to another version by the strategy `None`: only the version
-    /// changes, and fields that it does not have are removed.
+    /// Converts an object to the version `to` with the conversion strategy `None`. This only sets
+    /// `apiVersion`, and removes the fields that the schema of `to` does not have.
     fn convert_without_webhook(&self, object: &mut Value, to: &Version) {
         if let Value::Object(map) = object {
             let version = format!("{}/{}", self.definition.group, to.name);
@@ -137,7 +143,7 @@ impl Kind {
     }
 }
 
-/// Behaviour of a custom kind, by its current definition.
+/// Implements `Behaviour` for a custom kind. The `Kind` is replaced whenever its CRD changes.
 pub(super) struct CustomKindBehaviour {
     kind: RwLock<Kind>,
 }
@@ -199,10 +205,12 @@ impl Behaviour for CustomKindBehaviour {
         if let (Part::Status, Value::Object(map), Some(old_metadata)) =
             (part, &mut *object, old.get("metadata"))
         {
-            // As upstream, the status of a custom resource is written alone.
+            // As in Kubernetes, a write to the status of a custom resource cannot change the
+            // metadata.
             map.insert("metadata".into(), old_metadata.clone());
         }
-        // Without a subresource the status is a field like any other.
+        // Without the `status` subresource, the status is an ordinary field, so a change of the
+        // status increases the generation.
         if !rules.status && part == Part::Main && object.get("status") != old.get("status") {
             let old_generation =
                 old.pointer("/metadata/generation").and_then(Value::as_i64).unwrap_or(0);
@@ -235,7 +243,8 @@ impl Behaviour for CustomKindBehaviour {
         errors.extend(check_version_still_served(&kind));
         let schema = kind.schema();
         if part == Part::Status {
-            // Only the status counts; the rest may break a schema that became stricter.
+            // Validate only the status. The schema may have become stricter since the other fields
+            // were written, and that must not block a status update.
             if let (Some(status), Some(schema)) = (object.get("status"), schema.property("status"))
             {
                 errors.extend(validate::validate(status, old.get("status"), schema, "status"));
@@ -322,7 +331,8 @@ impl Behaviour for CustomKindBehaviour {
     }
 }
 
-/// Refuses a write that has outlived its kind, and with it the schema.
+/// Returns an error if the CRD or this version was deleted while the write was in progress. The
+/// schema is no longer available then, so the object cannot be validated.
 fn check_version_still_served(kind: &Kind) -> Option<FieldError> {
     kind.definition.is_outline().then(|| FieldError {
         field: "apiVersion".to_owned(),
@@ -332,7 +342,8 @@ fn check_version_still_served(kind: &Kind) -> Option<FieldError> {
     })
 }
 
-/// Checks the validation rules. They rely on values of the right type and size.
+/// Evaluates the CEL validation rules, and adds their errors to `errors`. The rules rely on values
+/// of the right type and size, so they are skipped if `errors` already reports such a problem.
 fn check_cel_rules(kind: &Kind, object: &Value, old: Option<&Value>, errors: &mut Vec<FieldError>) {
     let Some(rules) = kind.definition.rules(kind.version()) else { return };
     let prevents_rules = |error: &FieldError| {
@@ -357,7 +368,8 @@ fn check_cel_rules(kind: &Kind, object: &Value, old: Option<&Value>, errors: &mu
     }
 }
 
-/// Checks the number behind `scale`.
+/// Checks that the desired number of replicas, which the `scale` subresource uses, is between 0 and
+/// `i32::MAX`.
 fn check_scale_replicas(kind: &Kind, object: &Value) -> Vec<FieldError> {
     let Some(scale) = &kind.version().subresources.scale else { return Vec::new() };
     let path = scale.spec_replicas_path.trim_start_matches('.');
@@ -378,7 +390,8 @@ fn check_scale_replicas(kind: &Kind, object: &Value) -> Vec<FieldError> {
     }]
 }
 
-/// A cell of a printer column. Values of another type than the column's are left out.
+/// Returns an object's value for a printer column. The result is `null` if the value is missing, or
+/// if it does not match the column's type.
 fn printer_column_cell(
     column: &PrinterColumn,
     row: &mut RowEvaluator<'_>,

@@ -1,12 +1,16 @@
-//! Custom resources: kinds that CustomResourceDefinitions add to the API.
+//! Custom resources: the kinds that CustomResourceDefinitions (CRDs) add to the API.
 //!
-//! A custom kind is an entry of the catalogue like a built-in one. Its behaviour is
-//! data: the schema decides about unknown fields, defaults and valid values.
+//! A custom kind is an entry of the catalogue, just like a built-in kind. But its behaviour comes
+//! from data instead of code: the CRD's schema decides which fields are unknown, which defaults are
+//! set and which values are valid.
 //!
-//! Reading order: `definition` (the parts of a definition), `schema` and its uses
-//! `prune`, `default` and `validate`, then `kind` and `entries`, which put them into the
-//! catalogue. `structural` and `conditions` are about the definitions themselves, and
-//! `rules` has their CEL expressions.
+//! Read the modules in this order:
+//! 1. `definition` contains the parts of a CRD.
+//! 2. `schema` compiles a schema, which `prune`, `default` and `validate` then apply to objects.
+//! 3. `kind` and `entries` put these parts into the catalogue.
+//!
+//! `structural` validates the schemas of CRDs, and `conditions` computes the status of CRDs.
+//! `rules` compiles and evaluates their CEL validation rules.
 
 mod definition;
 pub mod schema;
@@ -33,13 +37,13 @@ pub use entries::Entries;
 pub use kind::Kind;
 pub use prune::prune;
 
-/// Condition of a definition whose kind is served.
+/// Type of the CRD condition that is true when the API server serves the CRD's kind.
 pub const ESTABLISHED: &str = "Established";
-/// Condition of a definition whose names are free.
+/// Type of the CRD condition that is true when no other CRD uses any of the CRD's names.
 pub const NAMES_ACCEPTED: &str = "NamesAccepted";
-/// Condition of a definition that is being deleted.
+/// Type of the CRD condition that is true while the CRD is being deleted.
 pub const TERMINATING: &str = "Terminating";
-/// Finalizer that removes the objects of a kind before its definition.
+/// The finalizer that keeps a CRD until all of its custom resources have been deleted.
 pub const CLEANUP: &str = "customresourcecleanup.apiextensions.k8s.io";
 
 #[cfg(test)]

@@ -1,8 +1,9 @@
-//! Walks a schema as JSON.
+//! Visits the schemas that are nested in a schema, which is given as uncompiled JSON.
 
 use serde_json::{Map, Value};
 
-/// A schema and those of all its fields and items, which are the ones that have types.
+/// Iterates over `root` and the schemas of all fields and items below it. These are the schemas
+/// that declare a type, unlike the branches of keywords such as `allOf`.
 pub(crate) fn all_schemas(root: &Value) -> impl Iterator<Item = &Value> {
     let mut pending = vec![root];
     std::iter::from_fn(move || {

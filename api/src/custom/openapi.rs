@@ -7,14 +7,15 @@ use serde_json::{Map, Value, json};
 use super::{Kind, nested};
 use crate::untyped::Place as _;
 
-/// Schemas of `apiVersion`, `kind` and `metadata`, which are those of built-in kinds.
+/// The schemas of `apiVersion`, `kind` and `metadata`. They are the same for all kinds, so they are
+/// copied from a built-in kind.
 static COMMON_FIELDS: LazyLock<[(&str, Value); 3]> = LazyLock::new(|| {
     let built_in = skiff_codec::schemas::root("io.k8s.api.core.v1.ConfigMap");
     ["apiVersion", "kind", "metadata"].map(|name| (name, built_in["properties"][name].clone()))
 });
 
-/// The schema of a kind with the fields that every object has, in the form of the
-/// generated schemas of built-in kinds.
+/// Returns the OpenAPI schema of a custom kind, including `apiVersion`, `kind` and `metadata`. The
+/// result has the same form as the generated schemas of built-in kinds.
 pub(super) fn schema_of_kind(kind: &Kind) -> Value {
     let definition = kind.definition();
     let mut schema = match definition.raw_schema(&kind.version().name) {
@@ -35,8 +36,8 @@ pub(super) fn schema_of_kind(kind: &Kind) -> Value {
     schema
 }
 
-/// The name of a kind's schema, with the group turned around: `example.stable.v1.CronTab`
-/// of `stable.example`.
+/// Returns the name of a kind's OpenAPI schema, which begins with the reversed API group. For
+/// example, a kind of the group `stable.example` has the name `example.stable.v1.CronTab`.
 pub(crate) fn schema_name(group: &str, version: &str, kind: &str) -> String {
     let mut parts: Vec<&str> = group.split('.').rev().collect();
     parts.extend([version, kind]);
@@ -54,7 +55,7 @@ fn add_common_fields(schema: &mut Value) {
     }
 }
 
-/// Adds metadata to the schemas of embedded objects.
+/// Adds `apiVersion`, `kind` and `metadata` to the schema of each embedded resource.
 fn add_common_fields_to_embedded(schema: &mut Value) {
     let Value::Object(map) = schema else { return };
     nested::for_each_child_schema(map, add_common_fields_to_embedded);
@@ -63,8 +64,9 @@ fn add_common_fields_to_embedded(schema: &mut Value) {
     }
 }
 
-/// Reduces a schema to OpenAPI version 2. Where that cannot express a value, the schema
-/// allows everything: old clients refuse objects by it.
+/// Converts a schema to OpenAPI version 2. Where version 2 cannot describe a value, the result
+/// allows every value. Otherwise old clients, which validate by this schema, would reject valid
+/// objects.
 pub(crate) fn convert_to_v2(schema: &mut Value) {
     if schema["x-kubernetes-preserve-unknown-fields"] == true {
         *schema = json!({"type": "object"});

@@ -1,24 +1,24 @@
-//! Pruning: removes the fields that a schema does not have.
+//! Pruning: removes the fields of a custom resource that its schema does not declare.
 
 use serde_json::{Map, Value};
 
 use super::schema::Schema;
 
-/// Greatest number of reported fields; a request body can have a million.
+/// Maximum number of fields or errors that are reported. A request body can have a million fields.
 pub(super) const MAX_REPORTED: usize = 100;
 
-/// Fields of a whole object that belong to no schema.
+/// The fields that every Kubernetes object has, whether or not its schema declares them.
 pub(super) const COMMON_FIELD_NAMES: [&str; 3] = ["apiVersion", "kind", "metadata"];
 
-/// Removes the unknown fields of a custom resource. Returns the paths of the first
-/// hundred in the form `spec.list[0].name`.
+/// Removes the unknown fields of a custom resource. Returns the paths of the first 100 removed
+/// fields, in the form `spec.list[0].name`.
 pub fn prune(object: &mut Value, schema: &Schema) -> Vec<String> {
     let mut pruner = Pruner { path: String::new(), removed_paths: Vec::new() };
     pruner.prune_value(object, Some(schema), true, false);
     pruner.removed_paths
 }
 
-/// As [`prune`], for a value inside an object.
+/// Like [`prune`], but for a value that is only a part of a custom resource.
 pub(super) fn prune_nested_value(value: &mut Value, schema: &Schema) -> Vec<String> {
     let mut pruner = Pruner { path: String::new(), removed_paths: Vec::new() };
     pruner.prune_value(value, Some(schema), schema.embedded, false);
@@ -31,8 +31,9 @@ struct Pruner {
 }
 
 impl Pruner {
-    /// Prunes a value. `is_resource` tells whether it is an object with metadata of its own, and
-    /// `keeps_unknown` whether it is in a list that preserves unknown fields.
+    /// Removes the unknown fields in a value. `is_resource` is true if the value is a complete
+    /// object with its own metadata. `keeps_unknown` is true if the value is an item of a list that
+    /// preserves unknown fields.
     fn prune_value(
         &mut self,
         value: &mut Value,

@@ -1,129 +1,131 @@
-//! Compiled structural schemas.
+//! Compiles the schema of a CustomResourceDefinition (CRD) into a form that is fast to use.
 //!
-//! The schema of a CustomResourceDefinition is JSON. Pruning, defaulting and
-//! validation need it for every object, so it is read once into a tree of
-//! [`Schema`] nodes that has only what they use: no descriptions, and the rare
-//! limits behind one pointer.
+//! The schema in a CRD is JSON. Pruning, defaulting and validation need the schema for every
+//! object, so it is parsed once into a tree of [`Schema`] nodes. To save memory, the tree has no
+//! descriptions, and each node keeps its rarely used limits behind one pointer.
 //!
-//! Reading never fails. `structural` has refused schemas that are not
-//! structural, and what it tolerates is ignored here.
+//! Parsing never fails. The module `structural` has already rejected invalid schemas, and any
+//! oddities that it tolerates are ignored here.
 
 use serde_json::{Map, Value};
 use skiff_cel::Pattern;
 
 use super::format::Format;
 
-/// A schema of one value and everything below it.
+/// The compiled schema of one value, including the schemas of its fields and items.
 #[derive(Debug, Default)]
 pub struct Schema {
     /// The type of the value.
     pub kind: Type,
-    /// Whether `null` is a value, and not a missing one.
+    /// Whether `null` is a valid value. Otherwise a `null` counts as a missing field.
     pub nullable: bool,
-    /// Whether fields without a schema are kept.
+    /// Whether pruning keeps the fields that this schema does not declare.
     pub preserves_unknown: bool,
-    /// Whether the value is a whole object with `apiVersion`, `kind` and `metadata`.
+    /// Whether the value is an embedded resource: a complete object with `apiVersion`, `kind` and
+    /// `metadata`.
     pub embedded: bool,
-    /// Whether server-side apply treats an object as one value.
+    /// Whether server-side apply replaces the object as a whole, instead of merging its fields.
     pub atomic: bool,
-    /// Ownership of a list's items.
+    /// The list type, which decides how server-side apply merges the items of a list.
     pub list: ListType,
-    /// The known fields of an object, sorted by name.
+    /// The name and schema of each declared field of an object, sorted by name.
     pub properties: Box<[(Box<str>, Schema)]>,
-    /// The values of a map.
+    /// The schema of a map's values (`additionalProperties`).
     pub additional: Option<Box<Schema>>,
-    /// The items of a list.
+    /// The schema of a list's items.
     pub items: Option<Box<Schema>>,
-    /// The value of a missing field.
+    /// The value that the field gets if it is missing.
     pub default: Option<Box<Value>>,
-    /// Limits of the value.
+    /// Restrictions such as `maximum` or `pattern`, or `None` if the schema has no restrictions.
     pub limits: Option<Box<Limits>>,
 }
 
-/// The type of a value.
+/// The type that a schema requires for a value.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Type {
-    /// Any type.
+    /// The schema specifies no type, so every type is allowed.
     #[default]
     Any,
-    /// `object`
+    /// A JSON object (`type: object`).
     Object,
-    /// `array`
+    /// A list (`type: array`).
     Array,
-    /// `string`
+    /// A string (`type: string`).
     String,
-    /// `integer`
+    /// A whole number (`type: integer`).
     Integer,
-    /// `number`
+    /// A number that may have a fraction (`type: number`).
     Number,
-    /// `boolean`
+    /// `true` or `false` (`type: boolean`).
     Boolean,
     /// An integer or a string (`x-kubernetes-int-or-string`).
     IntOrString,
 }
 
-/// Ownership of a list's items in server-side apply (`x-kubernetes-list-type`).
+/// The type of a list (`x-kubernetes-list-type`). It decides whether a field manager owns the whole
+/// list or single items in server-side apply.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub enum ListType {
-    /// The list is one value.
+    /// Field managers own and replace the list as a whole.
     #[default]
     Atomic,
-    /// Each value has an owner and is unique.
+    /// The items are unique values, and field managers own each item separately.
     Set,
-    /// Each object has an owner. These fields identify it.
+    /// The items are objects that are identified by the given key fields. Field managers own each
+    /// item separately.
     Map(Box<[Box<str>]>),
 }
 
-/// Limits of a value beyond its type.
+/// The restrictions that a schema puts on a value, apart from the value's type.
 #[derive(Debug, Default)]
 pub struct Limits {
-    /// Format of a string.
+    /// The format that a string must have, such as `email`.
     pub format: Option<Format>,
-    /// Greatest number.
+    /// The upper limit for a number.
     pub maximum: Option<Bound>,
-    /// Least number.
+    /// The lower limit for a number.
     pub minimum: Option<Bound>,
-    /// The number is a multiple of this one.
+    /// A number is valid only if it is a multiple of this factor.
     pub multiple_of: Option<f64>,
-    /// Greatest number of characters.
+    /// Maximum number of characters in a string.
     pub max_length: Option<u64>,
-    /// Least number of characters.
+    /// Minimum number of characters in a string.
     pub min_length: Option<u64>,
-    /// Regular expression that occurs in the string.
+    /// A regular expression that must match some part of a string.
     pub pattern: Option<Pattern>,
-    /// Greatest number of items.
+    /// Maximum number of items in a list.
     pub max_items: Option<u64>,
-    /// Least number of items.
+    /// Minimum number of items in a list.
     pub min_items: Option<u64>,
-    /// Greatest number of fields.
+    /// Maximum number of fields in an object.
     pub max_properties: Option<u64>,
-    /// Least number of fields.
+    /// Minimum number of fields in an object.
     pub min_properties: Option<u64>,
     /// Fields that an object must have.
     pub required: Box<[Box<str>]>,
-    /// Allowed values; all if there are none.
+    /// The allowed values (`enum`). If this list is empty, every value is allowed.
     pub values: Box<[Value]>,
-    /// All of these schemas hold.
+    /// The value must match all of these schemas.
     pub all_of: Box<[Schema]>,
-    /// At least one of these schemas holds.
+    /// The value must match at least one of these schemas.
     pub any_of: Box<[Schema]>,
-    /// Exactly one of these schemas holds.
+    /// The value must match exactly one of these schemas.
     pub one_of: Box<[Schema]>,
-    /// This schema does not hold.
+    /// The value must not match this schema.
     pub not: Option<Schema>,
 }
 
-/// A limit of a number.
+/// An upper or lower limit for a number.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Bound {
-    /// The limit.
+    /// The value of the limit.
     pub at: f64,
-    /// Whether the limit itself is not allowed.
+    /// Whether a number that equals the limit is invalid.
     pub exclusive: bool,
 }
 
 impl Schema {
-    /// Reads an `openAPIV3Schema`, or a part of one.
+    /// Compiles an `openAPIV3Schema`, or a schema that is nested in it, from JSON.
     pub fn read(schema: &Value) -> Self {
         let flag = |name: &str| schema.get(name).and_then(Value::as_bool).unwrap_or(false);
         let text = |name: &str| schema.get(name).and_then(Value::as_str).unwrap_or_default();
@@ -171,19 +173,22 @@ impl Schema {
         }
     }
 
-    /// The schema of a known field.
+    /// Returns the schema of the field `name`, or `None` if `properties` does not declare the
+    /// field.
     pub fn property(&self, name: &str) -> Option<&Schema> {
         let index =
             self.properties.binary_search_by(|(declared, _)| (**declared).cmp(name)).ok()?;
         Some(&self.properties[index].1)
     }
 
-    /// The schema of an object's field: of the known one, or that of a map's values.
+    /// Returns the schema for the field `name` of an object. If `properties` does not declare the
+    /// field, returns the schema of `additionalProperties`, if there is one.
     pub fn field(&self, name: &str) -> Option<&Schema> {
         self.property(name).or(self.additional.as_deref())
     }
 
-    /// Whether this schema or one below it has a property.
+    /// Whether `predicate` is true for this schema, or for the schema of any field or item below
+    /// it.
     pub fn any(&self, predicate: &impl Fn(&Schema) -> bool) -> bool {
         predicate(self)
             || self.properties.iter().any(|(_, schema)| schema.any(predicate))
@@ -193,7 +198,7 @@ impl Schema {
 }
 
 impl Limits {
-    /// Reads the limits of a schema; `None` if it has none.
+    /// Parses the restrictions of a schema. Returns `None` if the schema has no restrictions.
     fn from_schema(schema: &Map<String, Value>) -> Option<Self> {
         const LIMIT_KEYWORDS: [&str; 17] = [
             "format",

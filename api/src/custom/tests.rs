@@ -1,4 +1,4 @@
-//! Tests of whole definitions and their objects.
+//! Tests that use complete CRDs together with their custom resources.
 
 use std::sync::Arc;
 
@@ -9,7 +9,7 @@ use super::*;
 use crate::catalogue::{Part, Resource};
 use crate::managed::{Managers, Writer, check};
 
-/// Entries of a definition with these versions.
+/// Returns the catalogue entries of a test CRD that has the given versions.
 fn catalogue_entries(versions: Value) -> Vec<&'static Resource> {
     Entries::default().of(&widget_crd(versions))
 }
@@ -65,7 +65,7 @@ fn entries_release_definitions_that_are_replaced_or_deleted() {
     let first = widget_crd(json!([v1]));
     let widgets = entries.of(&first)[0];
     let errors = || widgets.behaviour.validate_create(&decoded_widget(widgets, json!(1))).len();
-    // Other subresources make another entry.
+    // A version with different subresources gets a separate catalogue entry.
     v1["subresources"] = json!({});
     let second = widget_crd(json!([v1]));
     entries.of(&second);
@@ -204,7 +204,8 @@ fn columns_show_values_by_path() {
     assert_eq!(widgets.behaviour.selectable(&object, "spec.names"), None);
 }
 
-/// Schemas and values of the same few field names, so that they often fit.
+/// Generates random schemas. They use the same few field names as `any_value`, so that a random
+/// value often matches a random schema.
 fn any_schema() -> impl Strategy<Value = Value> {
     let leaf = prop_oneof![
         Just(json!({"type": "string"})),
@@ -232,7 +233,8 @@ fn any_value() -> impl Strategy<Value = Value> {
     })
 }
 
-/// An object with `value` in `spec.field`, read as the body of a request.
+/// Builds an object with `value` in `spec.field`. The object is decoded and gets its defaults, like
+/// the body of a request.
 fn decoded_widget(entry: &'static Resource, value: Value) -> Value {
     let mut object = json!({"apiVersion": format!("a.example/{}", entry.version), "kind": "Widget",
         "metadata": {"name": "w"}, "spec": {"field": value}});

@@ -1,11 +1,11 @@
-//! Validation of custom resources by their schema, with upstream's messages.
+//! Validates custom resources against their schema, with the same messages as Kubernetes.
 //!
-//! An update passes values that did not change: their schema may have become
-//! stricter since they were written (ratcheting).
+//! In an update, unchanged values are always accepted, because the schema may have become stricter
+//! since they were written. Kubernetes calls this *ratcheting*.
 //!
-//! The work is limited. Schemas and objects can be large, and a schema with branches
-//! is checked once for each of them, so that the product of both could hold the
-//! server for hours.
+//! The work for one object is limited by a budget. Schemas and objects can both be large, and a
+//! value is checked again for each branch of keywords such as `anyOf`. Without the budget, one
+//! request could keep the API server busy for hours.
 
 use std::collections::HashSet;
 
@@ -16,23 +16,23 @@ use super::keyed::{self, OldItems};
 use super::schema::{Bound, Limits, ListType, Schema, Type};
 use crate::field::{FieldError, FieldReason};
 
-/// Greatest number of reported errors.
+/// Maximum number of validation errors that are reported for one object.
 const MAX_REPORTED: usize = 100;
 
-/// Greatest number of allowed values in a message.
+/// Maximum number of `enum` values that an error message lists.
 const MAX_LISTED_VALUES: usize = 100;
 
-/// Work for one object, in bytes that are compared or matched.
+/// The work budget for validating one object, measured in bytes that are compared or matched.
 pub(super) const WORK_BUDGET: usize = 32 << 20;
 
-/// Work for each value in addition to its bytes.
+/// The fixed amount of work that is charged for each visited value, in addition to its bytes.
 const WORK_PER_VALUE: usize = 16;
 
-/// Work for each error in addition to its bytes.
+/// The fixed amount of work that is charged for each error, in addition to its bytes.
 const WORK_PER_ERROR: usize = 64;
 
-/// Validates a value against its schema. `old` is the value before an update. `path`
-/// names the value in messages; it is empty for a whole object.
+/// Validates a value against its schema. In an update, `old` is the previous value. `path` is the
+/// value's location in error messages, and is empty for a whole object.
 pub fn validate(
     value: &Value,
     old: Option<&Value>,
@@ -43,7 +43,8 @@ pub fn validate(
     validate_with_budget(&mut work_left, value, old, schema, path)
 }
 
-/// As [`validate`], with the work that is `work_left` for several values.
+/// Like [`validate`], but subtracts the work from `work_left`, so that several values can share one
+/// budget.
 pub(super) fn validate_with_budget(
     work_left: &mut usize,
     value: &Value,
@@ -68,7 +69,7 @@ pub(super) fn validate_with_budget(
     validator.errors
 }
 
-/// The duplicates in lists with the types `set` and `map`.
+/// Returns an error for each duplicate item in the lists whose list type is `set` or `map`.
 pub fn duplicates(value: &Value, schema: &Schema, path: &str) -> Vec<FieldError> {
     let mut errors = Vec::new();
     collect_duplicates(value, schema, &mut path.to_owned(), &mut errors);
@@ -99,7 +100,7 @@ impl SchemaValidator {
         }
     }
 
-    /// Takes work; `false` if none is left.
+    /// Subtracts `amount` from the work budget. Returns `false` if the budget is used up.
     fn spend_work(&mut self, amount: usize) -> bool {
         self.work_left = self.work_left.saturating_sub(amount);
         self.work_left > 0
@@ -150,6 +151,7 @@ impl SchemaValidator {
         }
     }
 
+    /// Calls `visit` while the field `name` is appended to the current path.
     fn with_field_path(&mut self, name: &str, visit: impl FnOnce(&mut Self)) {
         self.spend_work(name.len() / 8);
         let path_length = self.path.len();
@@ -183,7 +185,7 @@ impl SchemaValidator {
         if !limits.values.is_empty() && !self.is_allowed_by_enum(&limits.values, value) {
             let quote = |value: &Value| match value {
                 Value::String(text) => format!("{text:?}"),
-                // As upstream, which quotes the JSON of other values.
+                // Like Kubernetes, show a value that is not a string as its JSON in quotes.
                 other => format!("{:?}", other.to_string()),
             };
             let mut values: Vec<String> =
@@ -204,7 +206,7 @@ impl SchemaValidator {
     }
 
     fn check_string_limits(&mut self, text: &str, limits: &Limits) {
-        // Counting characters is cheap beside matching them.
+        // Counting characters is much cheaper than matching a pattern, so less work is charged.
         self.spend_work(text.len() / 8);
         let length = text.chars().count() as u64;
         if let Some(max) = limits.max_length.filter(|max| length > *max) {
@@ -280,7 +282,7 @@ impl SchemaValidator {
         }
     }
 
-    /// Checks `allOf`, `anyOf`, `oneOf` and `not`.
+    /// Checks a value against the schemas in the keywords `allOf`, `anyOf`, `oneOf` and `not`.
     fn check_logical_keywords(&mut self, value: &Value, limits: &Limits) {
         let add_summary_error = |validator: &mut Self, rule: String| {
             if validator.spend_work(WORK_PER_ERROR + validator.path.len())
@@ -331,8 +333,9 @@ impl SchemaValidator {
         self.errors.truncate(MAX_REPORTED);
     }
 
-    /// The errors of a value for each schema. Nothing is ratcheted here: an unchanged field
-    /// would fit every alternative.
+    /// Validates a value against each of the schemas, and returns one list of errors per schema.
+    /// The old value is ignored here, because an unchanged field would otherwise match every
+    /// schema.
     fn errors_per_branch(&mut self, value: &Value, schemas: &[Schema]) -> Vec<Vec<FieldError>> {
         let earlier_errors = std::mem::take(&mut self.errors);
         let mut branch_errors = Vec::with_capacity(schemas.len());
@@ -345,7 +348,8 @@ impl SchemaValidator {
     }
 }
 
-/// The errors of the branch that fits best; `None` if one holds.
+/// Returns the errors of the branch that has the fewest errors. Returns `None` if some branch has
+/// no errors, which means that the value matches it.
 fn errors_of_closest_branch(branch_errors: Vec<Vec<FieldError>>) -> Option<Vec<FieldError>> {
     let best = branch_errors.into_iter().min_by_key(Vec::len)?;
     (!best.is_empty()).then_some(best)
@@ -355,7 +359,7 @@ fn too_many_items_message(max: u64) -> String {
     format!("must have at most {max} items")
 }
 
-/// The wanted type, if a value has another one.
+/// Returns the name of the expected type if `value` has a different type, and otherwise `None`.
 fn expected_type_on_mismatch(value: &Value, kind: Type) -> Option<&'static str> {
     let is_whole = || value.as_f64().is_some_and(|number| number.fract() == 0.0);
     let (fits, name) = match kind {
@@ -370,7 +374,7 @@ fn expected_type_on_mismatch(value: &Value, kind: Type) -> Option<&'static str> 
             (value.is_string() || (value.is_number() && is_whole()), "integer,string")
         }
     };
-    // Without a type every value fits.
+    // If the schema specifies no type, every value is valid.
     (!fits && kind != Type::Any).then_some(name)
 }
 
@@ -386,7 +390,7 @@ fn json_type_name(value: &Value) -> &'static str {
     }
 }
 
-/// Whether two values are equal, where 1 and 1.0 are.
+/// Whether two values are equal. Numbers are compared by value, so 1 equals 1.0.
 fn values_are_equal(left: &Value, right: &Value) -> bool {
     match (left, right) {
         (Value::Number(left), Value::Number(right)) => {
@@ -405,7 +409,7 @@ fn list_map_keys(schema: &Schema) -> &[Box<str>] {
     if let ListType::Map(keys) = &schema.list { keys } else { &[] }
 }
 
-/// Whether a keyed list has the same items as before an update.
+/// Whether a list with key fields has the same items as before the update, in any order.
 fn has_same_keyed_items(value: &Value, old: Option<&Value>, schema: &Schema) -> bool {
     let Value::Array(items) = value else { return false };
     let Some(Value::Array(old_items)) = old else { return false };
@@ -413,7 +417,7 @@ fn has_same_keyed_items(value: &Value, old: Option<&Value>, schema: &Schema) -> 
     items.len() == old_items.len() && items.iter().all(|item| by_key.find(item) == Some(item))
 }
 
-/// The key fields of a list's item.
+/// Returns an object that contains only the key fields of a list item.
 fn key_fields(item: &Value, keys: &[Box<str>]) -> Value {
     let field = |key: &str| Some((key.to_owned(), item.get(key)?.clone()));
     Value::Object(keys.iter().filter_map(|key| field(key)).collect())

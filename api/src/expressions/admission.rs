@@ -1,4 +1,4 @@
-//! Variables of admission policies and match conditions.
+//! Declares and provides the CEL variables of admission policies and match conditions.
 
 use std::rc::Rc;
 use std::sync::{Arc, LazyLock};
@@ -8,25 +8,27 @@ use skiff_cel::{ANY, Budget, Env, Fault, Program, Type, Value};
 
 use super::authorizer::{self, Access, Authorizer};
 
-/// Variables that an expression may read beside the objects and the request.
+/// Selects what an admission expression may use in addition to the objects and the request.
 #[derive(Debug, Clone, Default)]
 pub struct Options {
-    /// Type of `object` and `oldObject`, if they are known.
+    /// The type of the variables `object` and `oldObject`, or `None` if the type is unknown.
     pub object: Option<Type>,
-    /// `params`
+    /// Whether the expression may read the variable `params`.
     pub params: bool,
-    /// `authorizer` and `authorizer.requestResource`
+    /// Whether the expression may use `authorizer` and `authorizer.requestResource`.
     pub authorizer: bool,
-    /// `Object{}` and `JSONPatch{}`
+    /// Whether the expression may construct values with `Object{}` and `JSONPatch{}`.
     pub messages: bool,
-    /// `variables`, with the types of those declared so far, by name.
+    /// The names and types of the policy's `variables` that are declared so far, sorted by name.
     pub variables: Vec<(String, Type)>,
 }
 
 impl Options {
-    /// Compiles the expression of a variable, and declares it for those that follow.
+    /// Compiles the expression of a policy variable, and declares the variable so that later
+    /// expressions can read it.
     pub fn declare(&mut self, name: &str, expression: &str) -> Result<Program, String> {
-        // The list is lent, as a copy for each variable would take quadratic time.
+        // Move the list into an `Arc` temporarily. Copying it for each variable would take
+        // quadratic time.
         let earlier_variables = Arc::new(std::mem::take(&mut self.variables));
         let options = Options { authorizer: true, ..self.clone() };
         let compile = |source: &str| {
@@ -34,7 +36,8 @@ impl Options {
         };
         let mut compiled = compile(expression);
         if Arc::strong_count(&earlier_variables) > 1 {
-            // The type contains `variables` itself, so it would nest with each such variable.
+            // The result's type refers to `variables` itself. Each such variable would nest the
+            // type more deeply, so `dyn` erases the type.
             compiled = compile(&format!("dyn({expression}\n)"));
         }
         self.variables = Arc::unwrap_or_clone(earlier_variables);
@@ -47,8 +50,8 @@ impl Options {
     }
 }
 
-/// Variables in the order of [`Scope`]'s inputs. Those that an expression may not read have
-/// a name that cannot be written.
+/// The names of the CEL variables, in the order in which [`Scope`] provides their values. A
+/// variable that an expression may not read keeps its position, but is declared with an empty name.
 const VARIABLE_NAMES: [&str; 8] = [
     "object",
     "oldObject",
@@ -60,7 +63,7 @@ const VARIABLE_NAMES: [&str; 8] = [
     "variables",
 ];
 
-/// The environment of an expression in a policy or a match condition.
+/// Returns the CEL environment for an expression in an admission policy or a match condition.
 pub fn env(options: &Options) -> Env {
     env_with_variables(options, Type::Record(Arc::new(options.variables.clone())))
 }
@@ -91,7 +94,7 @@ fn record_type(fields: &[(&str, Type)]) -> Type {
     Type::Record(Arc::new(fields.iter().map(|(name, ty)| ((*name).into(), ty.clone())).collect()))
 }
 
-/// The `AdmissionRequest` without uid and objects.
+/// The CEL type of the variable `request`: an `AdmissionRequest` without its UID and objects.
 static REQUEST_TYPE: LazyLock<Type> = LazyLock::new(|| {
     let text = Type::Text;
     let texts = Type::list(Type::Text);
@@ -124,7 +127,8 @@ static REQUEST_TYPE: LazyLock<Type> = LazyLock::new(|| {
     ])
 });
 
-/// A namespace without managed fields and owners.
+/// The CEL type of the variable `namespaceObject`: a Namespace without `managedFields` and
+/// `ownerReferences`.
 static NAMESPACE_TYPE: LazyLock<Type> = LazyLock::new(|| {
     let text = Type::Text;
     let texts = || Type::list(Type::Text);
@@ -158,30 +162,32 @@ static NAMESPACE_TYPE: LazyLock<Type> = LazyLock::new(|| {
     ])
 });
 
-/// Data for the expressions of one policy and one request.
+/// The values that the expressions of one admission policy can read for one request.
 #[derive(Debug, Clone, Default)]
 pub struct Data<'a> {
-    /// The new object; for a deletion there is none.
+    /// The new object, or `None` for a delete request.
     pub object: Option<&'a Json>,
-    /// The stored object; for a creation there is none.
+    /// The stored object, or `None` for a create request.
     pub old_object: Option<&'a Json>,
     /// The `AdmissionRequest` without its objects.
     pub request: Option<&'a Json>,
-    /// The namespace of the object, if it has one.
+    /// The Namespace object to which the object belongs, or `None` for a cluster-scoped object.
     pub namespace: Option<&'a Json>,
     /// The parameters of the policy.
     pub params: Option<&'a Json>,
-    /// Decides on access, and the access that is the request itself.
+    /// The authorizer that expressions may consult, and the access that
+    /// `authorizer.requestResource` describes.
     pub authorizer: Option<(Rc<dyn Authorizer>, Access)>,
-    /// Expressions behind `variables`, by name.
+    /// The name and the compiled expression of each of the policy's `variables`.
     pub variables: &'a [(String, Result<Program, String>)],
 }
 
-/// Values and remaining cost while the expressions of a policy are evaluated.
+/// The state while a policy's expressions are evaluated: the values of the variables and the
+/// remaining cost budget.
 pub struct Scope<'a>(Rc<skiff_cel::Scope<'a>>);
 
 impl<'a> Scope<'a> {
-    /// A scope whose expressions may cost as much as `limit` together.
+    /// Creates a scope in which all expressions together may cost at most `limit`.
     pub fn new(data: Data<'a>, limit: u64) -> Scope<'a> {
         let json =
             |json: Option<&'a Json>| json.map_or(Value::Null, |json| Value::json(json, &ANY));
@@ -206,7 +212,8 @@ impl<'a> Scope<'a> {
 
     /// Evaluates an expression that was compiled in the environment of [`env()`].
     pub fn evaluate(&self, program: &'a Program) -> Result<Value<'a>, Fault> {
-        // Variables that the expression reads are paid from the same budget.
+        // The policy variables that the expression reads use the same budget, and may have used it
+        // up.
         match self.0.evaluate(program) {
             Ok(_) if self.0.budget().left() == 0 => Err(Fault::OutOfBudget),
             result => result,

@@ -1,4 +1,7 @@
-//! `authorizer.group('apps').resource('deployments').check('create').allowed()`
+//! CEL functions with which an admission expression checks a user's permissions.
+//!
+//! An example is
+//! `authorizer.group('apps').resource('deployments').check('create').allowed()`. Each call before `check` adds one detail to an [`Access`].
 
 use std::fmt::Debug;
 use std::rc::Rc;
@@ -10,39 +13,40 @@ use skiff_cel::{
 
 use crate::validation::names;
 
-/// Decides on access for expressions.
+/// Makes the authorization decisions that CEL expressions request.
 pub trait Authorizer: Debug {
-    /// Whether the access is allowed, and why.
+    /// Returns whether the access is allowed, together with the reason for this decision.
     fn decide(&self, access: &Access) -> Result<(bool, String), String>;
 }
 
-/// The access that an expression asks about.
+/// An action for which a CEL expression requests an authorization decision.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Access {
-    /// Namespace and name of a service account; otherwise it is the user of the request.
+    /// The namespace and name of the ServiceAccount whose permissions are checked. If this is
+    /// `None`, the permissions of the user who sent the request are checked.
     pub service_account: Option<(String, String)>,
-    /// Path of a request that is not for a resource.
+    /// The URL path of a non-resource request, such as `/healthz`.
     pub path: String,
-    /// API group.
+    /// The API group of the resource, such as `apps`.
     pub group: String,
-    /// Plural name of the resource; empty for a path.
+    /// The plural name of the resource. It is empty for a non-resource request.
     pub resource: String,
-    /// Subresource.
+    /// The subresource, such as `status`, or an empty string for the object itself.
     pub subresource: String,
-    /// Namespace; empty for the whole cluster.
+    /// The namespace of the access. An empty string means the whole cluster.
     pub namespace: String,
     /// Name of the object.
     pub name: String,
-    /// Field selector of a list.
+    /// The field selector that restricts a request for several objects, such as `list`.
     pub field_selector: String,
-    /// Label selector of a list.
+    /// The label selector that restricts a request for several objects, such as `list`.
     pub label_selector: String,
     /// Verb, such as `create`.
     pub verb: String,
 }
 
 impl Access {
-    /// Memory of a copy.
+    /// Estimates how many bytes of memory a clone of this `Access` needs.
     fn estimated_bytes(&self) -> usize {
         let Access { path, group, resource, subresource, namespace, name, .. } = self;
         let names = [path, group, resource, subresource, namespace, name].map(String::len);
@@ -61,13 +65,13 @@ pub const TYPE: Type = Type::Opaque(AUTHORIZER);
 /// Type of the variable `authorizer.requestResource`.
 pub const RESOURCE_TYPE: Type = Type::Opaque(RESOURCE_CHECK);
 
-/// The value of `authorizer`.
+/// Returns the value of the CEL variable `authorizer`.
 pub fn value<'a>(authorizer: &Rc<dyn Authorizer>) -> Value<'a> {
     let access = Access::default();
     Value::opaque(AccessCheckBuilder { ty: AUTHORIZER, authorizer: Rc::clone(authorizer), access })
 }
 
-/// The value of `authorizer.requestResource`.
+/// Returns the value of the CEL variable `authorizer.requestResource`.
 pub fn request_resource<'a>(authorizer: &Rc<dyn Authorizer>, access: Access) -> Value<'a> {
     Value::opaque(AccessCheckBuilder {
         ty: RESOURCE_CHECK,
@@ -82,7 +86,7 @@ const SELECTOR_OVERLOADS: &[Overload] =
     &[method(&[Sig::Opaque(RESOURCE_CHECK), Sig::Text], Sig::Opaque(RESOURCE_CHECK))
         .costs(selector)];
 
-/// The functions of the authorizer.
+/// The CEL functions that build an authorization check and read its decision.
 pub const FUNCTIONS: &[Function] = &[
     Function {
         name: "path",
@@ -194,7 +198,8 @@ pub const FUNCTIONS: &[Function] = &[
             Value::new_text(run, decision.0.as_ref().err().map_or("", |err| err))
         },
     },
-    // Kept beside the authorizer, since only expressions of policies have it.
+    // This function is unrelated to authorization. It is in this list because it is also available
+    // only to admission expressions.
     Function {
         name: "jsonpatch.escapeKey",
         overloads: &[global(&[Sig::Text], Sig::Text)],
@@ -207,7 +212,8 @@ pub const FUNCTIONS: &[Function] = &[
     },
 ];
 
-/// The authorizer, or an access that is being described.
+/// A CEL value that describes an authorization check, such as `authorizer.group('apps')`. Each
+/// method call returns a copy with one more detail of the access.
 #[derive(Debug)]
 struct AccessCheckBuilder {
     ty: &'static str,
@@ -225,6 +231,7 @@ impl Opaque for AccessCheckBuilder {
     }
 }
 
+/// The CEL value that `check` returns: whether the access is allowed and why, or an error.
 #[derive(Debug, PartialEq)]
 struct AuthorizationDecision(Result<(bool, String), String>);
 
@@ -238,12 +245,15 @@ impl Opaque for AuthorizationDecision {
     }
 }
 
+/// Returns the value on which a CEL method was called. Fails unless its CEL type is `ty`.
 fn receiver_of_type<'v>(args: &'v [Value<'_>], ty: &str) -> Result<&'v AccessCheckBuilder, Fault> {
     let check = args.first().and_then(Value::downcast::<AccessCheckBuilder>);
     check.filter(|check| check.ty == ty).ok_or(Fault::NoSuchOverload)
 }
 
-/// Adds to the description of an access.
+/// Implements a CEL method that adds one detail to an authorization check. The receiver must have
+/// the CEL type `from`, and the result has the type `to`. `change` stores the method's argument in
+/// a copy of the access.
 fn extend_access_check<'a>(
     run: &mut Run,
     args: &[Value<'a>],

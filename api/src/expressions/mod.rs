@@ -1,8 +1,8 @@
-//! CEL expressions in Kubernetes objects: Kubernetes' own functions and types, and the
-//! environments in which each kind of expression is compiled.
+//! Support for CEL (Common Expression Language) expressions in Kubernetes objects.
 //!
-//! The language is in `skiff-cel`. Here are the functions that need to know Kubernetes:
-//! quantities, named formats and the authorizer.
+//! The language itself is implemented in `skiff-cel`. This module adds the functions and types that
+//! are specific to Kubernetes: quantities, named formats and the authorizer. It also defines the
+//! environment in which each kind of expression is compiled.
 
 pub mod admission;
 pub mod authorizer;
@@ -14,13 +14,14 @@ use std::sync::Arc;
 
 use skiff_cel::{Env, Program, Type};
 
-/// The functions that every expression in an object may use.
+/// Returns the basic CEL environment, with the functions that every expression in an object may
+/// use.
 pub fn env() -> Env {
     Env::new().with_library(quantity::FUNCTIONS).with_library(named_format::FUNCTIONS)
 }
 
-/// Compiles an expression that has to have one of these types. The error is the detail
-/// of a field error.
+/// Compiles an expression whose result must have one of the `wanted` types. The returned error is
+/// worded so that it can be used as the `detail` of a field error.
 pub fn compile(env: &Env, source: &str, wanted: &[Type]) -> Result<Program, String> {
     let program = env.compile(source).map_err(|err| format!("compilation failed: {err}"))?;
     let actual = program.ty().to_string();
@@ -33,7 +34,7 @@ pub fn compile(env: &Env, source: &str, wanted: &[Type]) -> Result<Program, Stri
     }
 }
 
-/// The variable `device` of a DeviceClass selector.
+/// Returns the CEL environment for the selector of a DeviceClass, which has the variable `device`.
 pub fn device_env() -> Env {
     let by_domain = |values: Type| Type::map(Type::Text, Type::map(Type::Text, values));
     let device = Type::Record(Arc::new(vec![

@@ -1,4 +1,5 @@
-//! `format.dns1123Label().validate(name)`
+//! CEL functions that validate a string against a named format, such as
+//! `format.dns1123Label().validate(name)`.
 
 use jiff::civil::Date;
 use skiff_cel::{Fault, Function, Opaque, Overload, Sig, Value, global, method, named_format};
@@ -9,7 +10,7 @@ const CEL_TYPE_NAME: &str = "kubernetes.NamedFormat";
 const FORMAT: Sig = Sig::Opaque(CEL_TYPE_NAME);
 const NO_ARGUMENTS: &[Overload] = &[global(&[], FORMAT)];
 
-/// A function that returns one of the formats.
+/// Defines the CEL function `format.NAME()`, which returns the format of that name.
 macro_rules! format {
     ($name:literal) => {
         Function {
@@ -43,7 +44,7 @@ pub(super) const FUNCTIONS: &[Function] = &[
             let [format, text] = args else { return Err(Fault::NoSuchOverload) };
             let format = format.downcast::<NamedFormat>().ok_or(Fault::NoSuchOverload)?;
             let text = text.as_str().ok_or(Fault::NoSuchOverload)?;
-            // As a regular expression of 40 characters.
+            // Charge the same cost as for matching a regular expression of 40 characters.
             run.read(text, 10.0)?;
             run.allocate(text.len().min(4096))?;
             let errors = (format.validate)(text);

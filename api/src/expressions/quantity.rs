@@ -1,4 +1,4 @@
-//! `quantity('1.5Gi')`
+//! CEL functions that parse, compare and add resource quantities, such as `quantity('1.5Gi')`.
 
 use skiff_cel::{Fault, Function, Opaque, Overload, Run, Sig, Type, Value, global, method};
 
@@ -7,7 +7,7 @@ use crate::quantity::Quantity;
 const CEL_TYPE_NAME: &str = "kubernetes.Quantity";
 const QUANTITY: Sig = Sig::Opaque(CEL_TYPE_NAME);
 
-/// Type of quantities.
+/// The CEL type of a quantity.
 pub(super) const TYPE: Type = Type::Opaque(CEL_TYPE_NAME);
 
 const COMPARISON_OVERLOADS: &[Overload] = &[method(&[QUANTITY, QUANTITY], Sig::Bool)];
@@ -30,7 +30,8 @@ pub(super) const FUNCTIONS: &[Function] = &[
     },
     Function {
         name: "sign",
-        // Kubernetes has only the function. Its manual and stored expressions use the method.
+        // Kubernetes implements only `sign(quantity)`. Skiff also accepts `quantity.sign()`,
+        // because Kubernetes' documentation and stored expressions use that form.
         overloads: &[global(&[QUANTITY], Sig::Int), method(&[QUANTITY], Sig::Int)],
         body: |run, args| {
             let quantity = first_operand(run, args)?;
@@ -101,6 +102,8 @@ impl Opaque for CelQuantity {
     }
 }
 
+/// Parses the first argument as a quantity. The outer error means that the call itself failed, and
+/// the inner error means that the string is not a valid quantity.
 fn parse_argument(
     run: &mut Run,
     args: &[Value<'_>],
@@ -118,7 +121,8 @@ fn first_operand(run: &mut Run, args: &[Value<'_>]) -> Result<Quantity, Fault> {
     Ok(quantity)
 }
 
-/// The second operand: a quantity or a number.
+/// Returns the second argument of a call as a quantity. The argument may be a quantity or an
+/// integer.
 fn second_operand(args: &[Value<'_>]) -> Result<Quantity, Fault> {
     match args.get(1) {
         Some(Value::Int(number)) => Ok(Quantity::from_units(*number)),
@@ -127,7 +131,7 @@ fn second_operand(args: &[Value<'_>]) -> Result<Quantity, Fault> {
     }
 }
 
-/// The value as a whole number, if it is one.
+/// Returns a quantity as an integer, or `None` if an `i64` cannot represent it exactly.
 fn to_exact_integer(quantity: Quantity) -> Option<i64> {
     let units = quantity.units();
     (Quantity::from_units(units) == quantity).then_some(units)

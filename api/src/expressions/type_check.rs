@@ -1,6 +1,7 @@
-//! Checks the expressions of a ValidatingAdmissionPolicy with the types of the objects that
-//! it matches. Problems are warnings in the policy's status: a policy can match objects of
-//! several types, and look at what they are.
+//! Type-checks the expressions of a ValidatingAdmissionPolicy against the kinds that it matches.
+//!
+//! Type errors become warnings in the policy's status. They do not reject the policy, because a
+//! policy can match several kinds, and an expression may first test which kind it has received.
 
 use std::sync::Arc;
 
@@ -13,17 +14,19 @@ use crate::custom::rules::field_types;
 use crate::shape::{Shape, Struct};
 use crate::untyped::items;
 
-/// Most types that are checked.
+/// Maximum number of kinds against which one policy is type-checked.
 const MAX_CHECKED_KINDS: usize = 10;
 
-/// Most names that are looked up. A rule names the product of its three lists.
+/// Maximum number of catalogue lookups for one policy. A rule needs one lookup for each combination
+/// of its API groups, versions and resources.
 const MAX_LOOKUPS: usize = 10_000;
 
-/// Bytes of warnings after which the check ends. Each quotes its expression many times.
+/// Type checking stops when the warnings exceed this many bytes. Warnings can be long, because each
+/// warning quotes its expression many times.
 const MAX_WARNING_BYTES: usize = 256 << 10;
 
-/// The `status` of a policy of this generation. `find` looks up a group, version and plural
-/// name.
+/// Type-checks a policy, and returns the `status` for its current generation. `find` looks up a
+/// resource by its group, version and plural name.
 pub fn status(
     policy: &Value,
     find: impl Fn(&str, &str, &str) -> Option<&'static Resource>,
@@ -68,7 +71,8 @@ pub fn status(
     })
 }
 
-/// The kinds that the rules name. A rule with `*` names none.
+/// Returns the resources that the policy's `resourceRules` list by name. The wildcard `*` selects
+/// no resource here.
 fn matched_resources(
     spec: &Value,
     find: impl Fn(&str, &str, &str) -> Option<&'static Resource>,
@@ -113,20 +117,22 @@ fn policy_environment(spec: &Value, object: &Type) -> skiff_cel::Env {
     };
     for variable in items(&spec["variables"]) {
         let text = |field: &str| variable[field].as_str().unwrap_or_default();
-        // A variable that does not compile has any type, so that it is reported once.
+        // Ignore compile errors here. The variable then gets the type `dyn`, so that it causes no
+        // further errors in the expressions that use it.
         let _ = options.declare(text("name"), text("expression"));
     }
     admission::env(&options)
 }
 
-/// The type of a kind's objects; `None` if it is not known.
+/// Returns the CEL type of a resource's objects, or `None` if the type is unknown.
 fn object_type(resource: &Resource) -> Option<Type> {
     let Some(kind) = resource.behaviour.custom() else {
         return Some(cel_type_of_struct(resource.behaviour.shape()?, &mut Vec::new()));
     };
     let schema = kind.definition().raw_schema(resource.version)?;
     let mut fields = field_types(&schema);
-    // Every object has these, whatever its schema says.
+    // Every object has `apiVersion`, `kind` and `metadata` with fixed types, whatever its schema
+    // says.
     fields.retain(|(name, _)| !matches!(name.as_str(), "apiVersion" | "kind" | "metadata"));
     let metadata = cel_type_of_struct(Struct::named("meta.v1.ObjectMeta")?, &mut Vec::new());
     fields.extend([
@@ -139,7 +145,7 @@ fn object_type(resource: &Resource) -> Option<Type> {
 
 fn cel_type_of_struct(shape: &'static Struct, enclosing_types: &mut Vec<&'static str>) -> Type {
     if enclosing_types.contains(&shape.name) {
-        // A type that contains itself, such as a JSON schema.
+        // This type contains itself, as a JSON schema does. Use `dyn` to stop the recursion.
         return Type::Dyn;
     }
     enclosing_types.push(shape.name);
@@ -165,7 +171,8 @@ fn cel_type_of_shape(shape: Shape, enclosing_types: &mut Vec<&'static str>) -> T
         Shape::Map(value) => {
             Type::map(Type::Text, cel_type_of_shape(value.shape(), enclosing_types))
         }
-        // Policies see times and bytes as texts.
+        // The remaining shapes get the type `dyn`, because policies see values such as times and
+        // bytes as strings.
         _ => Type::Dyn,
     }
 }

@@ -1,51 +1,60 @@
-//! The objects of the ingress CA, which signs certificates for hosts without one. Pure.
+//! The names and layout of the objects in which the ingress CA stores its data. The ingress CA
+//! signs certificates for hosts that have no certificate of their own. This module does no I/O.
 //!
-//! A controller keeps the CA's key in a Secret that the gateway never gets. It spreads the
-//! hosts' certificates over [`SHARDS`] further Secrets, so a new host rewrites few others.
-//! Such a Secret has an entry in DER for each host, and one private key for all of them.
+//! A controller keeps the CA's private key in a Secret that the gateway never receives. The
+//! controller spreads the hosts' certificates over [`SHARDS`] other Secrets, called shards, so that
+//! adding a host rewrites only a few other certificates. Each shard has one entry for each of its
+//! hosts, with the certificate in DER format, and one private key for all of its hosts.
 
 use serde_json::Value;
 use sha2::{Digest as _, Sha256};
 
 use crate::untyped::text;
 
-/// Name of the Secret with the CA in kube-system, and of the ConfigMap with its certificate.
+/// The name of the Secret in kube-system that contains the ingress CA. The ConfigMap that publishes
+/// the CA's certificate has the same name.
 pub const NAME: &str = "skiff-ingress-ca";
-/// Namespace of that ConfigMap.
+/// The namespace of the ConfigMap that publishes the ingress CA's certificate.
 pub const PUBLIC_NAMESPACE: &str = "kube-public";
-/// Number of Secrets with the hosts' certificates, in kube-system.
+/// The number of Secrets (shards) in kube-system over which the hosts' certificates are spread.
 pub const SHARDS: u8 = 16;
-/// Entry of a shard with the private key in PEM.
+/// The entry of a shard Secret that contains the private key for all of the shard's hosts, in PEM
+/// format.
 pub const KEY_ENTRY: &str = "KEY";
-/// Entry of a shard with intermediate certificates in PEM; it may be empty.
+/// The entry of a shard Secret that contains the intermediate certificates in PEM format. The entry
+/// may be empty.
 pub const CHAIN_ENTRY: &str = "CHAIN";
-/// TLS option. With `true`, a listener without `certificateRefs` uses the ingress CA.
+/// A key in a listener's `tls.options`. If its value is `true`, a listener without
+/// `certificateRefs` gets its certificates from the ingress CA.
 pub const OPTION: &str = "skiff.dev/ingress-ca";
-/// TLS option of a listener that uses the ingress CA: the hosts that need certificates besides its
-/// `hostname`, separated by commas.
+/// A key in the `tls.options` of a listener that uses the ingress CA. Its value is a
+/// comma-separated list of the hosts that need certificates in addition to the listener's
+/// `hostname`.
 pub const HOSTS_OPTION: &str = "skiff.dev/ingress-ca-hosts";
 
-/// The shard of a host.
+/// Returns the number of the shard Secret that stores the host's certificate.
 pub fn shard_of(host: &str) -> u8 {
     Sha256::digest(host)[0] % SHARDS
 }
 
-/// The name of a shard's Secret.
+/// Returns the name of the Secret that stores the shard with this number.
 pub fn shard_name(shard: u8) -> String {
     format!("skiff-ingress-hosts-{shard}")
 }
 
-/// The name of a host's entry, which cannot have a `*`.
+/// Returns the key under which a shard Secret stores the host's certificate. A Secret's keys cannot
+/// contain `*`, so `*` is replaced by `_`.
 pub fn entry_of(host: &str) -> String {
     host.replace('*', "_")
 }
 
-/// The inverse of [`entry_of`].
+/// Converts a key of a shard Secret back into the host name. This is the inverse of [`entry_of`].
 pub fn host_of(entry: &str) -> String {
     entry.replace('_', "*")
 }
 
-/// The hosts for which a listener asks the CA; `None` if it does not ask.
+/// Returns the hosts for which a Gateway listener requests certificates from the ingress CA.
+/// Returns `None` if the listener does not use the ingress CA.
 pub fn listener_hosts(listener: &Value) -> Option<Vec<&str>> {
     let options = &listener["tls"]["options"];
     if options[OPTION] != "true" {

@@ -12,11 +12,13 @@ pub const NAME: &str = "skiff-gateway";
 pub const NAMESPACE: &str = "kube-system";
 /// User name of the gateway's ServiceAccount.
 pub const USER: &str = "system:serviceaccount:kube-system:skiff-gateway";
-/// Label of a Node. With `false`, the gateway does not run there.
+/// Label of a Node. If its value is `false`, the gateway does not run on that node.
 pub const NODE_LABEL: &str = "skiff.dev/gateway";
-/// Field selector of the gateway's watch of Secrets, by which the API server knows that watch.
+/// The field selector with which the gateway watches Secrets. The API server recognizes the
+/// gateway's watch by this selector.
 pub const SECRET_SELECTOR: &str = "type!=helm.sh/release.v1";
-/// Name of the Service of all Ingresses, in [`NAMESPACE`].
+/// The name of the single Service through which all Ingresses are reached. The Service is in
+/// [`NAMESPACE`].
 pub const INGRESS_SERVICE: &str = "skiff-ingress";
 /// Label of the gateway's Services, with [`NAME`] as its value.
 pub const MANAGED_BY: &str = "app.kubernetes.io/managed-by";
@@ -24,22 +26,24 @@ pub const MANAGED_BY: &str = "app.kubernetes.io/managed-by";
 pub const SLICE_MANAGED_BY: &str = "endpointslice.kubernetes.io/managed-by";
 /// Label of the gateway's pods, with [`NAME`] as its value.
 pub const POD_LABEL: &str = "app.kubernetes.io/name";
-/// Annotation of those pods with the host ports of other pods on the same node, such as
-/// `{"TCP/80": "shop/web"}`.
+/// Annotation of each gateway pod that lists the host ports that other pods use on the same node,
+/// such as `{"TCP/80": "shop/web"}`.
 pub const HOST_PORTS: &str = "skiff.dev/host-ports";
-/// Annotation of those pods with the addresses of pods that Services name but do not select,
-/// by namespace: `{"shop": ["10.244.0.7"]}`.
+/// Annotation of each gateway pod that lists, by namespace, the addresses of pods that Services
+/// refer to without selecting them: `{"shop": ["10.244.0.7"]}`.
 pub const POD_ADDRESSES: &str = "skiff.dev/pod-addresses";
-/// The image that each agent makes from its own program.
+/// The name of the gateway's container image, which each agent builds from its own binary.
 pub const IMAGE: &str = "skiff/gateway:built-in";
-/// Command of the pods' startup probe, which waits until the gateway serves its routes.
+/// The command of the gateway pods' startup probe. The command waits until the gateway serves its
+/// routes.
 ///
-/// A pod runs the program of its node, which may be of a release that has no such probe. Because
-/// of `--help`, that program succeeds at once instead of refusing the last flag.
+/// A gateway pod runs the Skiff binary of its node, and an older release of that binary may not
+/// know `--wait-until-started`. Because of `--help`, such a binary succeeds at once instead of
+/// rejecting the unknown flag.
 pub const STARTUP_PROBE: [&str; 4] = ["/skiff", "gateway", "--help", "--wait-until-started"];
-/// Port of the pods for metrics, explanations and shared rate limits.
+/// The port on which the gateway's pods serve metrics, explanations and shared rate limits.
 pub const ADMIN_PORT: u16 = 10254;
-/// Controller name in IngressClasses and GatewayClasses.
+/// The controller name with which an IngressClass or GatewayClass selects Skiff's gateway.
 pub const CONTROLLER: &str = "skiff.dev/gateway";
 /// Name of the built-in IngressClass and GatewayClass.
 pub const CLASS: &str = "skiff";
@@ -47,29 +51,33 @@ pub const CLASS: &str = "skiff";
 pub const GROUP: &str = "gateway.networking.k8s.io";
 /// API group of TrafficPolicies.
 pub const POLICY_GROUP: &str = "gateway.skiff.dev";
-/// Annotation with the class of an Ingress; older than `ingressClassName`, and preferred.
+/// Annotation that specifies the class of an Ingress. The annotation is older than the field
+/// `ingressClassName`, but takes precedence over that field.
 pub const CLASS_ANNOTATION: &str = "kubernetes.io/ingress.class";
-/// Annotation of the default IngressClass.
+/// Annotation that marks an IngressClass as the default class.
 pub const DEFAULT_CLASS_ANNOTATION: &str = "ingressclass.kubernetes.io/is-default-class";
 
-/// Annotation of the namespace kube-system, set when a cluster is created. With `true`, the
-/// class `nginx` has the defaults of ingress-nginx, unless the setting `ingress-nginx-defaults`
-/// is `false`. An upgrade does not add it.
+/// Annotation of the namespace kube-system. If its value is `true`, Ingresses of the class `nginx`
+/// get the defaults of ingress-nginx, unless the gateway's setting `ingress-nginx-defaults` is
+/// `false`. The annotation is set when a cluster is created, but an upgrade does not add it.
 pub const NGINX_DEFAULTS: &str = "skiff.dev/ingress-nginx-defaults";
 
 /// The fields of an IngressClass that select a controller.
 #[derive(Debug, Clone, Copy)]
 pub struct IngressClass<'a> {
-    /// Its name.
+    /// The name of the IngressClass.
     pub name: &'a str,
-    /// `spec.controller`.
+    /// The controller that serves the class, from `spec.controller`.
     pub controller: &'a str,
-    /// Whether it is marked as the default.
+    /// Whether the IngressClass is marked as the default class.
     pub is_default: bool,
 }
 
-/// Whether Skiff serves an Ingress of `class`. It stands in for the class `nginx` and for
-/// the default class as long as no other controller claims them.
+/// Whether Skiff's gateway serves an Ingress of the given `class`. `classes` are all IngressClasses
+/// of the cluster.
+///
+/// Skiff also serves the class `nginx`, and Ingresses without a class, unless an IngressClass
+/// assigns them to another controller.
 pub fn serves_ingress(class: Option<&str>, classes: &[IngressClass<'_>]) -> bool {
     let is_ours = |class: &IngressClass<'_>| class.controller == CONTROLLER;
     match class {
@@ -84,7 +92,8 @@ pub fn serves_ingress(class: Option<&str>, classes: &[IngressClass<'_>]) -> bool
     }
 }
 
-/// The warning for an Ingress whose class has no IngressClass, and so no controller.
+/// Builds the warning for an Ingress that no controller serves, because no IngressClass exists for
+/// its class.
 pub fn unknown_class(name: &str) -> String {
     format!(
         "nothing serves this Ingress without an IngressClass {name}; \
@@ -92,8 +101,9 @@ pub fn unknown_class(name: &str) -> String {
     )
 }
 
-/// The versions to try for a kind, `preferred` first. Older releases of the Gateway API's
-/// definitions serve only older versions.
+/// Returns the API versions that a client should try for a kind, with `preferred` first. Other
+/// versions are added only for the Gateway API, because older releases of its CRDs serve only older
+/// versions.
 pub fn versions(group: &str, preferred: &'static str) -> Vec<&'static str> {
     let all = ["v1", "v1beta1", "v1alpha3", "v1alpha2"].into_iter();
     let others = all.filter(|version| group == GROUP && *version != preferred);
@@ -109,12 +119,14 @@ pub fn service_name(gateway: &str) -> String {
     }
 }
 
-/// The type of Service that a Gateway, or the IngressClass `skiff`, asks for.
+/// Returns the Service type that a Gateway, or the IngressClass `skiff`, requests in its
+/// annotation. The default is `NodePort`.
 pub fn service_type(frontend: &Value) -> &str {
     crate::meta::annotation(frontend, "skiff.dev/service-type").unwrap_or("NodePort")
 }
 
-/// Ten hex digits for the names of objects, the same in every release.
+/// Hashes `text` into ten hex digits, for use in object names. The result is the same in every
+/// release.
 pub fn short_hash(text: &str) -> String {
     Sha256::digest(text)[..5].iter().map(|byte| format!("{byte:02x}")).collect()
 }

@@ -1,8 +1,10 @@
-//! Finds the Secrets and ConfigMaps that routes name. Pure.
+//! Finds the Secrets and ConfigMaps to which Ingresses, Gateways, policies and the gateway's
+//! settings refer. This module does no I/O.
 //!
-//! The API server gives the gateway these and no others, so every reference that the
-//! gateway follows has to be listed here. One into another namespace counts only with a
-//! ReferenceGrant, or from the settings. The key of the ingress CA is never named.
+//! The API server lets the gateway read only these objects, so this module must know every
+//! reference that the gateway follows. A reference to another namespace counts only if a
+//! ReferenceGrant allows it, or if it comes from the gateway's settings. The Secret with the
+//! ingress CA's key is never included.
 
 use std::collections::BTreeSet;
 
@@ -15,10 +17,11 @@ use super::{
 use crate::meta;
 use crate::untyped::{items, text};
 
-/// Reduces an object to its [`Summary`].
+/// A function that extracts the [`Summary`] from an object.
 pub type Summarize = fn(&Value) -> Summary;
 
-/// The kinds on which [`named`] depends, by group and plural.
+/// The kinds whose objects [`named`] needs. Each item has the API group, the plural name, and the
+/// function that summarizes an object of the kind.
 pub const SOURCES: [(&str, &str, Summarize); 8] = [
     ("networking.k8s.io", "ingressclasses", summarize_ingress_class),
     ("networking.k8s.io", "ingresses", summarize_ingress),
@@ -33,20 +36,21 @@ pub const SOURCES: [(&str, &str, Summarize); 8] = [
 const SECRET: &str = "Secret";
 const CONFIG_MAP: &str = "ConfigMap";
 
-/// An object at either end of a reference.
+/// Identifies the object that contains a reference, or the object to which a reference points.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Object {
     /// API group; empty for the core group.
     pub group: &'static str,
     /// Kind, such as `Secret`.
     pub kind: &'static str,
-    /// Its namespace.
+    /// The object's namespace.
     pub namespace: String,
-    /// Its name.
+    /// The object's name.
     pub name: String,
 }
 
-/// The part of an object that [`named`] reads. The default has no effect on the result.
+/// The part of an object that [`named`] needs: the object's identity, its role, and the Secrets and
+/// ConfigMaps to which it refers. A default `Summary` has no effect on the result of `named`.
 #[derive(Debug, Default, PartialEq)]
 pub struct Summary {
     source: Object,
@@ -54,6 +58,7 @@ pub struct Summary {
     targets: Vec<Object>,
 }
 
+/// Says how an object affects which Secrets and ConfigMaps the gateway may read.
 #[derive(Debug, Default, PartialEq)]
 enum ObjectRole {
     #[default]
@@ -79,7 +84,8 @@ enum ObjectRole {
     Settings,
 }
 
-/// The Secrets and ConfigMaps of the settings, of all policies, and of the Ingresses, Gateways and
+/// Returns the Secrets and ConfigMaps that the gateway may read. These are the objects that are
+/// referenced by the gateway's settings, by any policy, or by the Ingresses, Gateways and
 /// ListenerSets that Skiff serves.
 pub fn named<'a>(summaries: &[&'a Summary]) -> BTreeSet<&'a Object> {
     let mut ingress_classes = vec![];
@@ -126,8 +132,9 @@ pub fn named<'a>(summaries: &[&'a Summary]) -> BTreeSet<&'a Object> {
     named
 }
 
-/// Summarizes the ConfigMap with the settings, or `null` without one. The summary also names
-/// that ConfigMap and the certificates of the ingress CA.
+/// Summarizes the ConfigMap with the gateway's settings. Pass `null` if the ConfigMap does not
+/// exist. The summary always refers to that ConfigMap itself, and to the Secrets with the
+/// certificates that the ingress CA has signed.
 pub fn settings(object: &Value) -> Summary {
     let mut summary = Summary::new("", CONFIG_MAP, object, ObjectRole::Settings);
     summary.add_target(CONFIG_MAP, Some(NAMESPACE), NAME);
@@ -145,7 +152,8 @@ pub fn settings(object: &Value) -> Summary {
     summary
 }
 
-/// Whether the spec of a ReferenceGrant in the namespace of `to` permits a reference.
+/// Whether a ReferenceGrant permits the reference from the object `from` to the object `to`.
+/// `grant` must be the `spec` of a ReferenceGrant in the namespace of `to`.
 pub fn permits(grant: &Value, from: &Object, to: &Object) -> bool {
     let is_kind = |entry: &Value, object: &Object| {
         text(&entry["group"]) == object.group && entry["kind"] == object.kind
@@ -174,7 +182,7 @@ impl Summary {
         }
     }
 
-    /// Adds `NAME` or `NAMESPACE/NAME`.
+    /// Adds the Secret or ConfigMap that `path` specifies as `NAME` or `NAMESPACE/NAME`.
     fn add_target_by_path(&mut self, kind: &'static str, path: &str) {
         match path.trim().split_once('/') {
             Some((namespace, name)) => self.add_target(kind, Some(namespace), name),
@@ -182,7 +190,8 @@ impl Summary {
         }
     }
 
-    /// Adds the target of a reference if it is one of `kinds`. The first is the default.
+    /// Adds the object to which the Gateway API reference `to` points, if the object's kind is in
+    /// `kinds`. A reference without a kind means the first kind in `kinds`.
     fn add_reference(&mut self, to: &Value, kinds: &[&'static str]) {
         let kind = kinds
             .iter()

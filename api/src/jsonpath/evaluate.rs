@@ -1,7 +1,8 @@
-//! Evaluates JSONPath templates within a limit of work.
+//! Evaluates JSONPath templates, and stops if the evaluation needs too much work.
 //!
-//! Unions, `..` and ranges multiply their results, so a short template can ask for exponential
-//! work. Every visited value and every byte of output counts against one limit.
+//! Unions, `..` and ranges multiply their results, so a short template can cause exponential work.
+//! To prevent this, every visited value and every byte of output is subtracted from one work
+//! budget.
 
 use std::borrow::Cow;
 use std::cmp::Ordering;
@@ -12,12 +13,12 @@ use skiff_json::size;
 use super::{Operand, PathStep, Result, TemplatePiece};
 use crate::untyped::items;
 
-/// Work that each byte of the document allows.
+/// The amount by which each byte of the document increases the work budget.
 const WORK_PER_BYTE: usize = 32;
-/// Work for one visited value, in bytes of output.
+/// The cost of visiting one value. One byte of output has the cost 1.
 const VISIT_COST: usize = 8;
 
-/// A document, and the work that is left for it.
+/// The state of one JSONPath evaluation: the document and the remaining work budget.
 pub(super) struct Evaluation<'a> {
     root: &'a Value,
     remaining_work: usize,
@@ -72,7 +73,7 @@ impl<'a> Evaluation<'a> {
         Ok(())
     }
 
-    /// The values of all paths outside of ranges.
+    /// Returns the values that the template's paths find. Paths inside a `{range}` are ignored.
     pub(super) fn values_of_all_paths(
         &mut self,
         pieces: &[TemplatePiece],
@@ -86,7 +87,7 @@ impl<'a> Evaluation<'a> {
         Ok(found)
     }
 
-    /// The values of a path, paid for by their size.
+    /// Evaluates a path, and subtracts the size of each found value from the work budget.
     fn evaluate_path_for_output(
         &mut self,
         steps: &[PathStep],
@@ -118,7 +119,8 @@ impl<'a> Evaluation<'a> {
         self.spend_work(VISIT_COST)?;
         let mut found = Vec::new();
         if let PathStep::Union(members) = step {
-            // The results are ordered by member first.
+            // List all results of the union's first member, then all results of the second member,
+            // and so on.
             for member in members {
                 found.extend(self.apply_step_to_all(member, values)?);
             }
@@ -207,7 +209,8 @@ impl<'a> Evaluation<'a> {
     }
 }
 
-/// Text without quotes, and other values as JSON.
+/// Formats a value for output. A string is printed without quotes, and all other values are printed
+/// as JSON.
 pub(super) fn value_as_text(value: &Value) -> Cow<'_, str> {
     value.as_str().map_or_else(|| value.to_string().into(), Cow::Borrowed)
 }

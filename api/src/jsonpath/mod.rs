@@ -1,11 +1,13 @@
-//! JSONPath templates of `-o jsonpath` and of printer columns, in the grammar of client-go.
+//! Parses and evaluates JSONPath templates, as used by `-o jsonpath` and by the printer columns of
+//! CRDs. The grammar is the same as in client-go.
 //!
-//! Text with expressions in braces: paths with `.name`, `['name']`, `[0]`, `[-1]`, `[]`,
-//! `[1:6:2]`, `[*]`, `.*`, `..`, unions `['a.b', 2]`, filters `[?(@.a=="b")]`, literals, and
-//! `{range …}…{end}`.
+//! A template is text with expressions in braces. An expression is a path, a literal, or a loop
+//! `{range …}…{end}`. A path can contain `.name`, `['name']`, `[0]`, `[-1]`, `[]`, `[1:6:2]`,
+//! `[*]`, `.*`, `..`, unions such as `['a.b', 2]`, and filters such as `[?(@.a=="b")]`.
 //!
-//! A step that does not fit its value, such as an index beyond a list, finds nothing; client-go
-//! fails there. The work is limited by the size of the document.
+//! If a step does not apply to a value, such as an index beyond the end of a list, the step finds
+//! nothing. client-go reports an error in that case. The work of one evaluation has a limit, which
+//! depends on the size of the document.
 
 mod evaluate;
 mod parse;
@@ -18,12 +20,14 @@ use serde_json::Value;
 
 use evaluate::{Evaluation, value_as_text};
 
-/// Work for a template of the command line, beyond its share for the size of the document.
+/// The base work budget for evaluating a template from the command line, in bytes of output. Larger
+/// documents get an additional budget.
 const TEMPLATE_WORK_BUDGET: usize = 16 << 20;
-/// The same for all printer columns of an object.
+/// The base work budget that all printer columns of one object share, in bytes of output. Larger
+/// objects get an additional budget.
 const ROW_WORK_BUDGET: usize = 32 << 10;
 
-/// A template that cannot be parsed or evaluated.
+/// The error for a JSONPath template that cannot be parsed or evaluated.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct TemplateError(String);
@@ -50,7 +54,8 @@ pub struct Template(Vec<TemplatePiece>);
 enum TemplatePiece {
     Text(String),
     Path(Vec<PathStep>),
-    /// Without an `{end}`, the body runs once more for the value around the range.
+    /// A `{range}` loop. If the loop has no `{end}`, its body runs one extra time, with the value
+    /// that was current before the loop.
     Range {
         over: Vec<PathStep>,
         body: Vec<TemplatePiece>,
@@ -60,10 +65,12 @@ enum TemplatePiece {
 
 #[derive(Debug, Clone, PartialEq)]
 enum PathStep {
-    /// `$`: the current value, as in client-go, or the document if the path finds nothing there.
+    /// The step `$`. As in client-go, it selects the current value. If the path finds nothing
+    /// there, the path is tried again from the root of the document.
     Root,
     Field(String),
-    /// `['a.b']`: the field of exactly that name, or else the text as a path.
+    /// The step `['a.b']`. It selects the field with exactly that name. If there is no such field,
+    /// the quoted text is evaluated as a path.
     Quoted(String, Vec<PathStep>),
     Index(isize),
     Slice {
@@ -72,10 +79,13 @@ enum PathStep {
         stride: usize,
     },
     All,
-    /// `..`: the value, and those at any depth in it.
+    /// The step `..` (recursive descent). It selects the current value and the values nested in it
+    /// at any depth.
     Descend,
     Union(Vec<PathStep>),
-    /// Items that have the operand, or for which it compares to another in one of these ways.
+    /// A filter such as `[?(@.a=="b")]`. Without a comparison, it selects the list items in which
+    /// the operand exists. With a comparison, it selects the items for which comparing the two
+    /// operands gives one of the listed orderings.
     Filter(Operand, Option<(&'static [Ordering], Operand)>),
 }
 
@@ -88,15 +98,15 @@ enum Operand {
 impl Template {
     /// Parses a template.
     pub fn parse(text: &str) -> Result<Self> {
-        // A path without braces is a common mistake and accepted.
+        // Users often forget the braces around a path, so accept a path without braces.
         if text.starts_with(['.', '$']) && !text.contains('{') {
             return parse::parse_template(&format!("{{{text}}}")).map(Self);
         }
         parse::parse_template(text).map(Self)
     }
 
-    /// Parses a path as flags take it: `.metadata.name`, `metadata.name`, or in
-    /// braces.
+    /// Parses a single path in any form that command-line flags accept: `.metadata.name`,
+    /// `metadata.name` or `{.metadata.name}`.
     pub fn parse_path(text: &str) -> Result<Self> {
         if text.starts_with(['.', '{', '$']) {
             Self::parse(text)
@@ -105,39 +115,43 @@ impl Template {
         }
     }
 
-    /// Renders the template. A path without a value prints nothing. Fails if the work exceeds
-    /// its limit; the other methods then find nothing.
+    /// Renders the template for the document `root`. A path that finds no value prints nothing.
+    ///
+    /// Returns an error if the evaluation exceeds its work budget. The other methods return an
+    /// empty result in that case.
     pub fn try_render(&self, root: &Value) -> Result<String> {
         let mut text = String::new();
         Evaluation::new(root, TEMPLATE_WORK_BUDGET).render(&self.0, root, &mut text)?;
         Ok(text)
     }
 
-    /// [`Self::try_render`] without the error.
+    /// Renders the template like [`Self::try_render`], but returns an empty string instead of an
+    /// error.
     pub fn render(&self, root: &Value) -> String {
         self.try_render(root).unwrap_or_default()
     }
 
-    /// The same for a column: a missing value is printed as `<none>`.
+    /// Renders the values of the template's paths for a table cell, separated by commas. Returns
+    /// `<none>` if the paths find no value.
     pub fn render_or_none(&self, root: &Value) -> String {
         let found = self.all(root).into_iter().filter(|value| !value.is_null());
         let text = found.map(value_as_text).collect::<Vec<_>>().join(",");
         if text.is_empty() { "<none>".into() } else { text }
     }
 
-    /// Returns the first value of the template's paths.
+    /// Returns the first value that the template's paths find in `root`.
     pub fn first<'a>(&self, root: &'a Value) -> Option<&'a Value> {
         self.all(root).first().copied()
     }
 
-    /// Returns all values of the template's paths.
+    /// Returns all values that the template's paths find in `root`.
     pub fn all<'a>(&self, root: &'a Value) -> Vec<&'a Value> {
         Evaluation::new(root, TEMPLATE_WORK_BUDGET).values_of_all_paths(&self.0).unwrap_or_default()
     }
 }
 
-/// The printer columns of one object. They share one limit, so the work for a table grows only
-/// with the size of its objects, whatever their definition asks for.
+/// Evaluates the printer columns of one object. All columns share one work budget. So the work for
+/// a table grows only with the size of its objects, no matter which columns their CRD defines.
 pub(crate) struct RowEvaluator<'a>(Evaluation<'a>);
 
 impl<'a> RowEvaluator<'a> {
@@ -145,7 +159,8 @@ impl<'a> RowEvaluator<'a> {
         Self(Evaluation::new(object, ROW_WORK_BUDGET))
     }
 
-    /// The first value at a column's path; `None` also for a malformed path.
+    /// Returns the first value that a column's JSONPath finds in the object. Returns `None` if the
+    /// path finds nothing, is malformed, or exceeds the work budget.
     pub(crate) fn first_value(&mut self, path: &str) -> Option<&'a Value> {
         self.0.spend_work(path.len()).ok()?;
         let pieces = parse::parse_template(&format!("{{{path}}}")).ok()?;

@@ -1,4 +1,4 @@
-//! Parser of JSONPath templates.
+//! Parses the text of a JSONPath template into plain text, paths and `{range}` loops.
 
 use std::cmp::Ordering::{self, Equal, Greater, Less};
 
@@ -7,12 +7,12 @@ use serde_json::Value;
 use super::evaluate::value_as_text;
 use super::{Operand, PathStep, Result, TemplatePiece};
 
-/// Greatest depth of ranges and brackets inside of each other.
+/// The maximum depth to which ranges and brackets may be nested.
 const MAX_DEPTH: usize = 16;
 
-/// Characters that end a name, unless a backslash precedes them.
+/// The characters at which a field name ends, unless they are escaped with a backslash.
 const NAME_DELIMITERS: &str = " \t\r\n.,[]$@{}";
-/// Further ones in a filter.
+/// The additional characters at which a field name ends inside a filter.
 const FILTER_DELIMITERS: &str = "!<>=)";
 
 const OPERATORS: [(&str, &[Ordering]); 6] = [
@@ -38,7 +38,8 @@ struct Parser<'a> {
 }
 
 impl<'a> Parser<'a> {
-    /// The pieces up to an `{end}` or the end of the text, and whether it was an `{end}`.
+    /// Parses up to the next `{end}` or the end of the text. Returns the parsed pieces, and `true`
+    /// if parsing stopped at an `{end}`.
     fn parse_pieces(&mut self) -> Result<(Vec<TemplatePiece>, bool)> {
         let mut pieces = Vec::new();
         loop {
@@ -72,7 +73,7 @@ impl<'a> Parser<'a> {
         }
     }
 
-    /// A literal or a path. Names also end at the characters of `ends`.
+    /// Parses a literal or a path. `ends` lists additional characters at which a field name ends.
     fn parse_operand(&mut self, ends: &str) -> Result<Operand> {
         if let Some(text) = self.parse_quoted_text() {
             return Ok(Operand::Value(unescape(text?)?.into()));
@@ -123,7 +124,7 @@ impl<'a> Parser<'a> {
         }
     }
 
-    /// The step after a dot; `None` if no name follows.
+    /// Parses the field name or `*` that follows a dot. Returns `None` if neither follows.
     fn parse_field_step(&mut self, ends: &str) -> Option<PathStep> {
         match self
             .consume_until_unescaped(|next| NAME_DELIMITERS.contains(next) || ends.contains(next))
@@ -184,7 +185,8 @@ impl<'a> Parser<'a> {
         Ok(PathStep::Filter(left, comparison))
     }
 
-    /// The text between quotes, with its escapes; `None` if no quote comes next.
+    /// Parses a quoted string, and returns its content without resolving the escapes. Returns
+    /// `None` if the remaining text does not begin with a quote.
     fn parse_quoted_text(&mut self) -> Option<Result<&'a str>> {
         let quote = ["\"", "'"].into_iter().find(|quote| self.consume_token(quote))?;
         let text = self.consume_until_unescaped(|next| quote.starts_with(next));
@@ -199,7 +201,8 @@ impl<'a> Parser<'a> {
         parse(self).inspect(|_| self.depth -= 1)
     }
 
-    /// Skips white space, and then `token` if it comes next.
+    /// Skips white space, and then consumes `token` if it comes next. Returns whether the token was
+    /// there.
     fn consume_token(&mut self, token: &str) -> bool {
         self.rest = self.rest.trim_start();
         let Some(rest) = self.rest.strip_prefix(token) else { return false };
@@ -237,7 +240,8 @@ impl<'a> Parser<'a> {
     }
 }
 
-/// Resolves the escapes of Go's string literals.
+/// Replaces escape sequences such as `\n` and `\x41` by the characters that they stand for. The
+/// rules are those of Go's string literals.
 fn unescape(mut text: &str) -> Result<String> {
     let mut bytes = Vec::new();
     while let Some((plain, rest)) = text.split_once('\\') {

@@ -1,10 +1,12 @@
-//! Fields of features that are off by default in Kubernetes and absent in Skiff.
+//! Removes fields that belong to disabled features. These features are off by default in
+//! Kubernetes, and Skiff does not implement them.
 //!
-//! As upstream, a write drops them unless the stored object uses one.
+//! As in Kubernetes, a write drops these fields, unless the stored object already uses one of them.
 
 use serde_json::Value;
 
-/// Kind, path with `*` for all items or entries, and the names of fields there.
+/// The disabled fields. Each row has a kind, a path, and the space-separated names of the fields at
+/// that path. A `*` in the path stands for all items of a list or all entries of a map.
 const DISABLED_FIELDS: &[(&str, &str, &str)] = &[
     ("Lease", "spec", "strategy preferredHolder"),
     ("DeviceClass", "spec", "extendedResourceName"),
@@ -31,7 +33,8 @@ const DISABLED_FIELDS: &[(&str, &str, &str)] = &[
 const DEVICE_REQUEST_FIELDS: &str = "capacity tolerations";
 const DEVICE_BINDING_FIELDS: &str = "bindingConditions bindingFailureConditions";
 
-/// Drops the disabled fields of a built-in kind.
+/// Removes the disabled fields from `new`, an object of a built-in kind. Does nothing if the stored
+/// object `old` already uses a disabled field.
 pub(crate) fn drop_fields(kind: &str, new: &mut Value, old: Option<&Value>) {
     let rows = || DISABLED_FIELDS.iter().filter(|row| row.0 == kind);
     if rows().next().is_none() {
@@ -47,7 +50,8 @@ pub(crate) fn drop_fields(kind: &str, new: &mut Value, old: Option<&Value>) {
     }
 }
 
-/// Removes fields at a path, and counts them.
+/// Removes the fields with the space-separated `names` from the objects at `path`. Returns the
+/// number of removed fields.
 fn remove_fields_at_path(value: &mut Value, path: &str, names: &str) -> usize {
     let (step, remaining_path) = path.split_once('.').unwrap_or((path, ""));
     let remove_from_child = |value| remove_fields_at_path(value, remaining_path, names);

@@ -1,15 +1,16 @@
-//! Built-in kinds, one directory per API group and one file per kind.
+//! The built-in kinds, with one directory for each API group and one file for each kind.
 //!
-//! A kind's file holds its catalogue entry, defaults, validation, columns and
-//! tests. To add a kind, write its file and list its `ENTRY` in the group.
+//! A kind's file contains the kind's catalogue entry, defaults, validation, table columns and
+//! tests. To add a kind, write its file, and list its `ENTRY` in the `ENTRIES` of its group.
 //!
-//! `default` fills in fields that are missing, or that have the empty value that
-//! Kubernetes treats as missing. It is idempotent, as it runs on creates and
-//! updates. Values that depend on other objects or on the cluster, such as the
-//! address of a Service, are set elsewhere.
+//! The function in the entry's field `default` fills in the fields that are missing. It also fills
+//! in fields with an empty value that Kubernetes treats as missing. The function must be
+//! idempotent, because it runs on both creates and updates. It does not set values that depend on
+//! other objects or on the cluster, such as the address of a Service.
 //!
-//! A kind's [`Validate`](crate::catalogue::Validate) runs after `default` and reports
-//! all broken rules. It uses [`crate::validation`] for the rules that kinds share.
+//! A kind's [`Validate`](crate::catalogue::Validate) implementation runs after the defaults are
+//! set, and reports all rules that the object breaks. The rules that several kinds share are in
+//! [`crate::validation`].
 
 pub(crate) mod admissionregistration;
 pub(crate) mod apiextensions;
@@ -41,7 +42,7 @@ mod tests;
 
 use crate::catalogue::Resource;
 
-/// The entries of every group, in the order in which discovery shows the groups.
+/// The catalogue entries of every API group, in the order in which API discovery lists the groups.
 pub(crate) const ALL: &[&[Resource]] = &[
     core::ENTRIES,
     apiregistration::ENTRIES,

@@ -1,8 +1,9 @@
-//! Test helpers for kinds.
+//! Helpers for the tests of the built-in kinds.
 //!
-//! [`Kind`] checks validation by tables: a minimal object that is accepted, then
-//! one change at a time with the errors that it must give. Objects are defaulted
-//! first, as in the API server. [`row`] prints an object's columns.
+//! [`Kind`] runs table-driven tests of validation. A test starts from a minimal object that is
+//! valid. Each case makes one change to that object, and lists the errors that the change must
+//! cause. As in the API server, defaults are set before validation. [`row`] prints an object's
+//! table columns.
 
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -10,17 +11,22 @@ use serde_json::{Value, json};
 use crate::catalogue::{Part, Resource, Validate};
 use crate::field::FieldError;
 
-/// A change: where (a JSON pointer; `-` appends), what (`null` removes), and
-/// the errors that follow, each the beginning of `path: Reason: detail`.
+/// A test case, which consists of a JSON pointer, a new value for that field, and the expected
+/// errors.
+///
+/// A pointer that ends in `-` appends to a list. The value `null` removes the field. Each expected
+/// error is a prefix of the text `path: Reason: detail`.
 pub(crate) type Case<'a> = (&'a str, Value, &'a [&'a str]);
 
-/// A kind under test.
+/// The test fixture for one kind: a minimal valid object, and the function that sets the kind's
+/// defaults.
 pub(crate) struct Kind<T> {
     pub(crate) minimal: Value,
     pub(crate) default: fn(&mut T),
 }
 
 impl<T: DeserializeOwned + Validate> Kind<T> {
+    /// Returns the minimal object with the `changes` applied and the defaults set.
     pub(crate) fn object_with_changes(&self, changes: &[(&str, Value)]) -> T {
         let mut object = self.minimal.clone();
         for (pointer, value) in changes {
@@ -31,7 +37,8 @@ impl<T: DeserializeOwned + Validate> Kind<T> {
         typed
     }
 
-    /// The minimal object passes; with each change it gives just these errors.
+    /// Asserts that the minimal object is valid, and that creating it with each case's change
+    /// causes exactly the expected errors.
     pub(crate) fn assert_create_cases(&self, cases: &[Case<'_>]) {
         assert_errors_match(
             "the minimal object",
@@ -44,18 +51,21 @@ impl<T: DeserializeOwned + Validate> Kind<T> {
         }
     }
 
-    /// Several changes at once give all their errors.
+    /// Applies all `changes` to the minimal object together, and asserts that creating the result
+    /// causes exactly the `expected` errors.
     pub(crate) fn assert_create_errors(&self, changes: &[(&str, Value)], expected: &[&str]) {
         let object = self.object_with_changes(changes);
         assert_errors_match(&format!("{changes:?}"), &object.create_errors(), expected);
     }
 
-    /// Each change to the minimal object gives just these errors.
+    /// Asserts that updating the minimal object with each case's change causes exactly the expected
+    /// errors.
     pub(crate) fn assert_update_cases(&self, part: Part, cases: &[Case<'_>]) {
         self.assert_update_cases_from(&[], part, cases);
     }
 
-    /// As [`Kind::updates`], the old object being the minimal one so changed.
+    /// Like [`Kind::assert_update_cases`], but the stored object is the minimal object with the
+    /// changes in `old` applied.
     pub(crate) fn assert_update_cases_from(
         &self,
         old: &[(&str, Value)],
@@ -72,6 +82,8 @@ impl<T: DeserializeOwned + Validate> Kind<T> {
     }
 }
 
+/// Writes `value` at a JSON pointer. A final `-` appends to a list, and `null` removes the field or
+/// item.
 pub(super) fn set_at_pointer(object: &mut Value, pointer: &str, value: Value) {
     let (parent, key) = pointer.rsplit_once('/').unwrap();
     let key = key.replace("~1", "/");
@@ -95,6 +107,8 @@ pub(super) fn set_at_pointer(object: &mut Value, pointer: &str, value: Value) {
     }
 }
 
+/// Asserts that the errors, in any order, start with the `expected` texts. `case_name` appears in
+/// the failure message.
 pub(super) fn assert_errors_match(case_name: &str, errors: &[FieldError], expected: &[&str]) {
     let mut lines: Vec<String> = errors
         .iter()
@@ -108,17 +122,18 @@ pub(super) fn assert_errors_match(case_name: &str, errors: &[FieldError], expect
     assert!(same, "{case_name}\n got: {lines:#?}\n want: {expected:#?}");
 }
 
-/// Time at which [`row`] prints objects that were created five minutes before.
+/// The current time for [`row`]. It is five minutes after the creation time that test objects get
+/// by default.
 pub(crate) fn now() -> jiff::Timestamp {
     "2026-01-02T00:10:00Z".parse().unwrap()
 }
 
-/// The cells of an object's row under its columns, joined by ` | `.
+/// Prints an object's table row, without the columns of `-o wide`. The cells are joined by ` | `.
 pub(crate) fn row(resource: &Resource, object: Value) -> String {
     format_row(resource, object, false)
 }
 
-/// As [`row`], for the columns that only `-o wide` shows.
+/// Like [`row`], but prints the columns that only `-o wide` shows.
 pub(crate) fn wide_row(resource: &Resource, object: Value) -> String {
     format_row(resource, object, true)
 }

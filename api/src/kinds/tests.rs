@@ -1,4 +1,4 @@
-//! The cases of `verdicts.yaml`, through all steps of a write.
+//! Tests that run objects through all steps of a write. Most cases come from `verdicts.yaml`.
 
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -6,6 +6,7 @@ use serde_json::{Value, json};
 use super::testing::{assert_errors_match, set_at_pointer};
 use crate::catalogue::{Behaviour, Part};
 
+/// One entry of `verdicts.yaml`: a valid object, with the test cases for creating and updating it.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Table {
@@ -19,7 +20,8 @@ struct Table {
 type Case = (String, Value, Vec<String>);
 
 fn behaviour_of_kind(object: &Value) -> &'static dyn Behaviour {
-    // The last Event is that of `events.k8s.io`.
+    // Two groups have a kind `Event`. The search runs backwards, so that it finds the `Event` of
+    // `events.k8s.io`.
     let mut kinds = super::ALL.iter().rev().copied().flatten();
     kinds.find(|kind| object["kind"] == kind.kind).unwrap().behaviour
 }
@@ -74,7 +76,8 @@ fn a_daemon_set_counts_only_changes_of_its_template() {
     ] {
         let mut new = old.clone();
         set_at_pointer(&mut new, pointer, value);
-        // Mutating admission repeats the step.
+        // Prepare the object twice, because the API server repeats this step after mutating
+        // admission.
         let new = prepare_for_write(
             prepare_for_write(new, Some(&old), Part::Main),
             Some(&old),

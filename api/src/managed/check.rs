@@ -1,5 +1,6 @@
-//! Type check of applied configurations. Server-side apply requires it,
-//! regardless of `fieldValidation`.
+//! Checks that the configuration of a server-side apply matches the type of its kind.
+//!
+//! Server-side apply always runs this check, regardless of the parameter `fieldValidation`.
 
 use std::collections::BTreeSet;
 
@@ -10,11 +11,11 @@ use super::tree::OwnershipTree;
 use crate::custom::schema::{self, Schema};
 use crate::shape::{ListType, Shape, Struct, truncate_path};
 
-/// Number of reported problems; a request body can have a million.
+/// Maximum number of problems that are reported. A request body can contain a million problems.
 const MAX_REPORTED: usize = 100;
 
-/// Checks a configuration for unknown fields, values of the wrong type and
-/// duplicate list items. The error is upstream's message.
+/// Checks an applied configuration for unknown fields, values of the wrong type and duplicate list
+/// items. The error has the same text as in Kubernetes.
 pub fn check<'a>(config: &Value, object: impl Into<Type<'a>>) -> Result<(), String> {
     let mut problems = Vec::new();
     match object.into() {
@@ -50,7 +51,8 @@ fn check_built_in_value(
         }
     };
     match (shape, config) {
-        // A schema's `items` and the like have no type upstream, so nothing in them is checked.
+        // In Kubernetes, fields such as the `items` of a CRD's schema have no type, so their
+        // content is not checked.
         (Shape::Any | Shape::Open(_), _) | (_, Value::Null) => {}
         (Shape::Struct(shape), Value::Object(map)) => {
             for (name, config) in map {
@@ -108,7 +110,8 @@ fn check_built_in_value(
     }
 }
 
-/// Checks the items of a list, and that no two have the same key.
+/// Calls `check_item` for each item of a list. If the items must be unique, also checks that no two
+/// items have the same key.
 fn check_list_items(
     items: &[Value],
     tree: OwnershipTree<'_>,
@@ -144,8 +147,8 @@ fn check_list_items(
     }
 }
 
-/// As [`value`], for a custom object and its parts. `is_resource` tells whether it has
-/// metadata.
+/// Like `check_built_in_value`, but for a custom resource or a part of it. `is_resource` is true if
+/// the value is a complete object with its own metadata.
 fn check_custom_value(
     config: &Value,
     schema: &Schema,
@@ -212,7 +215,7 @@ fn check_custom_value(
     }
 }
 
-/// Formats a value as Go does.
+/// Formats a value in Go's syntax, as it appears in Kubernetes' error messages.
 fn format_like_go(value: &Value) -> String {
     format!("&value.valueUnstructured{{Value:{value}}}")
 }
@@ -263,7 +266,8 @@ mod tests {
         assert_eq!(check(&config, definitions.unwrap().behaviour.shape().unwrap()), Ok(()));
     }
 
-    /// The HTTPRoute of Gateway API 1.2 repeats a rule.
+    /// Rules may repeat below `items`, because the HTTPRoute CRD of Gateway API 1.2 has a duplicate
+    /// rule there.
     #[test]
     fn rules_may_repeat_within_items() {
         let schema = Struct::named("apiextensions.v1.JSONSchemaProps").unwrap();

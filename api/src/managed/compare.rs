@@ -8,17 +8,17 @@ use super::tree::{ObjectMember, OwnershipTree, list_items_or_empty, non_empty_me
 use super::{Element, FieldSet, Type};
 use crate::shape::{Field, Shape, Struct};
 
-/// Difference between two versions of an object.
+/// The fields that differ between the old and the new state of an object.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Changes {
-    /// Fields that are added or have another value.
+    /// The fields that were added, or whose value has changed.
     pub written: FieldSet,
     /// Fields that are removed.
     pub removed: FieldSet,
 }
 
 impl Changes {
-    /// Whether no field that can have an owner differs.
+    /// Whether there are no changes in any field that can have an owner.
     pub fn is_empty(&self) -> bool {
         self.written.is_empty() && self.removed.is_empty()
     }
@@ -61,7 +61,8 @@ impl Changes {
     }
 }
 
-/// Compares two versions of an object; a new object is compared with `{}`.
+/// Returns the fields that differ between `old` and `new`. For an object that is being created,
+/// pass `{}` as `old`.
 pub fn compare<'a>(old: &Value, new: &Value, object: impl Into<Type<'a>>) -> Changes {
     compare_values(Some(old), Some(new), OwnershipTree::of_object(object.into()))
 }
@@ -79,7 +80,8 @@ fn compare_values(old: Option<&Value>, new: Option<&Value>, tree: OwnershipTree<
             compare_items(old, new, tree)
         }
     };
-    // Values that are empty on both sides have no parts to own.
+    // Compare the value as a whole if it has no parts that can have owners, for example because it
+    // is atomic, or empty on both sides.
     let Some(children) = children else { return Changes::of_atomic_value(old, new) };
     let mut changes = Changes::from_children(children);
     changes.written.is_member = old.is_none();
@@ -87,6 +89,7 @@ fn compare_values(old: Option<&Value>, new: Option<&Value>, tree: OwnershipTree<
     changes
 }
 
+/// Compares two objects field by field. Returns `None` if they must be compared as a whole.
 fn compare_members(
     old: Option<&Value>,
     new: Option<&Value>,
@@ -94,7 +97,8 @@ fn compare_members(
 ) -> Option<Vec<(Element, Changes)>> {
     let before = non_empty_members(old);
     let after = non_empty_members(new);
-    // The fields that Go always writes come and go with their object.
+    // Go's encoder writes some fields even if they are empty. These fields are added and removed
+    // together with their object.
     let is_added_or_removed = old.is_none() != new.is_none();
     let implied_struct = match tree {
         OwnershipTree::Struct(shape) if is_added_or_removed => Some(shape),
@@ -109,7 +113,7 @@ fn compare_members(
     }
     let mut children = Vec::new();
     let mut visit = |name: &str, before: Option<&Value>, after: Option<&Value>| {
-        // Validation has refused or dropped unknown fields already.
+        // Validation has already rejected or dropped unknown fields, so they can be skipped.
         let Some(member) = tree.find_member(name) else { return };
         let implied_value = implied_empty_value(member, is_added_or_removed);
         let before = before.or(old.and(implied_value));
@@ -135,6 +139,7 @@ fn compare_members(
     Some(children)
 }
 
+/// Compares two lists item by item. Returns `None` if they must be compared as a whole.
 fn compare_items(
     old: Option<&Value>,
     new: Option<&Value>,
@@ -158,7 +163,7 @@ fn compare_items(
                 new_items.first().map(|new| new.1),
                 tree.item_tree(),
             ),
-            // Items with the same key count as one value.
+            // Several items have the same key. They are treated together as one value.
             (_, []) => Changes::REMOVED,
             _ if old_items.iter().map(|old| old.1).eq(new_items.iter().map(|new| new.1)) => {
                 Changes::default()
@@ -174,8 +179,8 @@ fn compare_items(
 
 type IdentifiedItem<'a> = (Element, &'a Value);
 
-/// The items with their path elements, sorted by element. Items without a key
-/// have no owner and are left out.
+/// Pairs each list item with the path element that identifies it, and sorts the pairs by element.
+/// An item without a key cannot have an owner, so it is left out.
 fn identify_and_sort<'v>(items: &'v [Value], tree: OwnershipTree<'_>) -> Vec<IdentifiedItem<'v>> {
     let mut identified: Vec<_> =
         items.iter().filter_map(|item| Some((tree.identify_item(item).ok()?, item))).collect();
@@ -192,7 +197,7 @@ fn smallest_first_element<'a>(
     first_old.into_iter().chain(first_new).min()
 }
 
-/// Splits off the leading items with this path element.
+/// Removes the items with the given path element from the start of `from`, and returns them.
 fn take_leading_items<'a, 'v>(
     from: &mut &'a [IdentifiedItem<'v>],
     element: &Element,
@@ -203,8 +208,9 @@ fn take_leading_items<'a, 'v>(
     taken
 }
 
-/// The empty value of a field that exists whenever its parent does, because it
-/// is no pointer in upstream's Go types. It has no owner.
+/// Returns the empty value that a field has implicitly whenever its parent exists, or `None` if the
+/// field can really be absent. Such implicit values exist because the field is not a pointer in
+/// Kubernetes' Go types. They have no owner.
 fn implied_empty_value(
     member: ObjectMember<'_>,
     is_added_or_removed: bool,
@@ -218,7 +224,7 @@ fn implied_empty_value(
     }
 }
 
-/// The empty value of a list or number.
+/// Returns `[]` for a list, `0` for an integer that is not a pointer in Go, and otherwise `None`.
 fn zero_value(field: &Field) -> Option<&'static Value> {
     static ZEROS: LazyLock<[Value; 2]> = LazyLock::new(|| [serde_json::json!([]), 0.into()]);
     match field.shape() {

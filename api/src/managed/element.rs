@@ -1,4 +1,5 @@
-//! Path elements, the steps of a path through an object, as in `fieldsV1`.
+//! Path elements: the single steps in the path to a field, as they are written in the `fieldsV1` of
+//! `metadata.managedFields`.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -6,21 +7,22 @@ use std::fmt;
 use serde::{Serialize, Serializer};
 use serde_json::{Map, Value};
 
-/// One step of a path. The order of the variants is the order of their texts.
+/// One step in the path to a field. The variants are declared in the alphabetical order of their
+/// prefixes in `fieldsV1`: `f`, `i`, `k` and `v`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Element {
     /// `f:NAME`: a field of an object, or a key of a map.
     Field(Cow<'static, str>),
-    /// `i:N`: the list item at an index. Only read, never written.
+    /// `i:N`: the list item at index N. Skiff can parse this form, but never creates it.
     Index(i64),
-    /// `k:{…}`: the list item with these keys, as JSON with sorted names.
+    /// `k:{…}`: the list item with the given key fields, which are a JSON object with sorted names.
     Key(String),
-    /// `v:…`: the list item with this value, as JSON.
+    /// `v:…`: the list item with the given value, which is written as JSON.
     Value(String),
 }
 
 impl Element {
-    /// Parses an element of `fieldsV1`; `None` if it is malformed.
+    /// Parses a key of `fieldsV1`, such as `f:spec`. Returns `None` if the key is malformed.
     pub fn parse(text: &str) -> Option<Self> {
         let (prefix, content) = text.split_once(':')?;
         match prefix {
@@ -50,7 +52,7 @@ impl Serialize for Element {
     }
 }
 
-/// The form in messages: `.spec`, `[name="web"]`, `[="a"]`, `[0]`.
+/// Formats the element as in error messages: `.spec`, `[name="web"]`, `[="a"]` or `[0]`.
 impl fmt::Display for Element {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {

@@ -1,11 +1,12 @@
-//! Collects the fields of an applied configuration.
+//! Finds the fields that a field manager owns after it has applied a configuration.
 
 use serde_json::Value;
 
 use super::tree::OwnershipTree;
 use super::{Element, FieldSet, Type};
 
-/// The fields of an applied configuration, which its applier owns.
+/// Returns the set of all fields in a configuration. The manager that applies the configuration
+/// becomes an owner of these fields.
 pub fn fields<'a>(config: &Value, object: impl Into<Type<'a>>) -> FieldSet {
     collect_fields(config, OwnershipTree::of_object(object.into()))
 }
@@ -41,12 +42,13 @@ fn collect_fields(value: &Value, tree: OwnershipTree<'_>) -> FieldSet {
             FieldSet::from_children(false, children)
         }
         (OwnershipTree::Leaf | OwnershipTree::Any, _) => FieldSet::LEAF,
-        // A null in place of an object or a list owns no fields.
+        // A `null` in place of an object or a list contains no fields that could be owned.
         _ => FieldSet::default(),
     }
 }
 
-/// Fields without an owner: the server sets them, or they identify the object.
+/// Top-level fields that never have an owner, because they identify the object or the server sets
+/// them.
 const UNOWNED_TOP_LEVEL: &[&str] = &["apiVersion", "kind", "metadata"];
 const UNOWNED_METADATA: &[&str] = &[
     "creationTimestamp",
@@ -60,7 +62,7 @@ const UNOWNED_METADATA: &[&str] = &[
 ];
 
 impl FieldSet {
-    /// Removes the fields that have no owner.
+    /// Removes the fields that no manager can own, such as `kind` and `metadata.uid`.
     pub(super) fn remove_unownable_fields(&mut self) {
         let is_one_of = |element: &Element, names: &[&str]| match element {
             Element::Field(name) => names.contains(&&**name),

@@ -1,15 +1,15 @@
-//! Migration between client-side and server-side apply.
+//! Lets users switch between kubectl's client-side apply and server-side apply.
 //!
-//! kubectl's client-side apply stores its last configuration in an annotation.
-//! kubectl's server-side apply takes over fields that still have the value in
-//! the annotation without a conflict. It also updates an existing annotation,
-//! so that users can return to client-side apply.
+//! Client-side apply stores its last configuration in an annotation. If a field still has the value
+//! from that annotation, kubectl's server-side apply can take over the field without a conflict.
+//! Server-side apply also updates an existing annotation, so that users can return to client-side
+//! apply.
 
 use serde_json::{Value, json};
 
 use super::{Conflict, Type, compare, fields};
 
-/// The only field manager with this migration.
+/// The name of the only field manager that may take over the fields of client-side apply.
 pub const KUBECTL: &str = "kubectl";
 
 /// Annotation with the last configuration of client-side apply.
@@ -18,14 +18,17 @@ pub const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration
 /// Total size limit for the annotations of an object, in bytes.
 const MAX_ANNOTATIONS_BYTES: usize = 256 * 1024;
 
-/// The value of the annotation.
+/// Returns the object's `last-applied-configuration` annotation, if the object has it.
 fn last_applied_annotation(live: &Value) -> Option<&str> {
     live.get("metadata")?.get("annotations")?.get(LAST_APPLIED)?.as_str()
 }
 
-/// Filters out the conflicts about fields that still have the value in the
-/// annotation. `read` converts the annotation's object to the stored version,
-/// or refuses it.
+/// Returns the conflicts that remain after kubectl has taken over the fields of client-side apply.
+/// A field causes no conflict if it still has the value from the `last-applied-configuration`
+/// annotation.
+///
+/// `read` converts the object in the annotation to the stored version. If `read` returns `None`,
+/// all conflicts remain.
 pub fn allowed_conflicts<'a>(
     conflicts: Vec<Conflict>,
     live: &Value,
@@ -48,7 +51,7 @@ pub fn allowed_conflicts<'a>(
     conflicts.into_iter().filter_map(remaining_conflict).collect()
 }
 
-/// Updates the annotation, if the object has one, to an applied configuration.
+/// If the object has the `last-applied-configuration` annotation, replaces its value with `config`.
 pub fn sync_last_applied(object: &mut Value, config: &Value) {
     if last_applied_annotation(object).is_none() {
         return;
@@ -67,7 +70,8 @@ pub fn sync_last_applied(object: &mut Value, config: &Value) {
         .filter(|(key, _)| *key != LAST_APPLIED)
         .map(|(key, value)| key.len() + length(value))
         .sum();
-    // An annotation beyond the size limit would make the object invalid.
+    // If the annotation would exceed the size limit, remove it, because the object would be
+    // invalid.
     if other_annotations_bytes + LAST_APPLIED.len() + text.len() > MAX_ANNOTATIONS_BYTES {
         annotations.remove(LAST_APPLIED);
     } else {

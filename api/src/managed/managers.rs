@@ -1,5 +1,5 @@
-//! Field managers of an object (`metadata.managedFields`) and their updates on
-//! each write.
+//! Tracks the field managers of an object (`metadata.managedFields`), and updates the list on each
+//! write.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -14,37 +14,40 @@ use super::tree::OwnershipTree;
 use super::{Changes, FieldSet, Type, compare, merge, renamed};
 use crate::shape::{Shape, Struct, canonicalize, repair, spelled_like};
 
-/// Number of entries with operation `Update`; beyond it the oldest are merged.
+/// Maximum number of `managedFields` entries with the operation `Update`. If there are more, the
+/// oldest entries are merged.
 const MAX_UPDATERS: usize = 10;
 const ANCIENT_CHANGES_MANAGER: &str = "ancient-changes";
 
-/// Manager of all untracked fields at the first apply.
+/// The name of the manager that gets all existing fields when an object without `managedFields` is
+/// applied for the first time.
 const BEFORE_FIRST_APPLY: &str = "before-first-apply";
 
-/// The operation by which a manager got its fields. The order is that of the
-/// list.
+/// The kind of write by which a manager got its fields. `managedFields` is sorted in the order of
+/// these variants.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Operation {
     /// Server-side apply.
     Apply,
-    /// Any other write.
+    /// Any write other than a server-side apply, such as a create, update or patch.
     Update,
 }
 
-/// The client behind a write.
+/// Describes the field manager that makes a write, and the subresource, version and time of the
+/// write.
 #[derive(Debug, Clone, Copy)]
 pub struct Writer<'a> {
     /// The name of the manager.
     pub manager: &'a str,
-    /// The written subresource; empty for the object itself.
+    /// The subresource that is written, or an empty string for the object itself.
     pub subresource: &'a str,
-    /// The API version of the recorded fields.
+    /// The API version under which the written fields are recorded in `managedFields`.
     pub api_version: &'a str,
     /// The current time in RFC 3339.
     pub now: &'a str,
 }
 
-/// One manager and its fields.
+/// One entry of `metadata.managedFields`: a field manager and the fields that it owns.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct ManagedFieldsEntry {
     manager: String,
@@ -55,28 +58,30 @@ struct ManagedFieldsEntry {
     fields: FieldSet,
 }
 
-/// Fields that an apply would change although another manager owns them.
+/// The fields that a server-side apply would change although another manager owns them.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Conflict {
-    /// The manager, formatted for messages.
+    /// The manager that owns the fields, as it is shown in error messages.
     pub manager: String,
-    /// The fields.
+    /// The conflicting fields that this manager owns.
     pub fields: FieldSet,
 }
 
-/// All managers of an object.
+/// All field managers of an object, parsed from `metadata.managedFields`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Managers(Vec<ManagedFieldsEntry>);
 
 impl Managers {
-    /// Parses `metadata.managedFields`; `None` if any entry is malformed.
+    /// Parses `metadata.managedFields`. Returns `None` if any entry is malformed.
     pub fn parse(list: &Value) -> Option<Self> {
         list.as_array()?.iter().map(ManagedFieldsEntry::parse).collect::<Option<Vec<_>>>().map(Self)
     }
 
-    /// The managers that an update starts from. Missing or malformed entries
-    /// in the request leave those of the object; an empty list or a single empty
-    /// entry clears them.
+    /// Chooses the `managedFields` from which an update starts: the request's list (`given`) or the
+    /// stored object's list (`live`).
+    ///
+    /// If the request's list is missing or malformed, the stored list is used. If the request has
+    /// an empty list or a single empty entry, all managers are cleared.
     pub fn given_or_live(given: Option<&Value>, live: Option<&Value>) -> Self {
         let given = given.filter(|given| live != Some(given));
         match given.and_then(Value::as_array).map(Vec::as_slice) {
@@ -92,12 +97,12 @@ impl Managers {
         given.or_else(|| live.and_then(Self::parse)).unwrap_or_default()
     }
 
-    /// Whether the list has no entries.
+    /// Whether the object has no field managers.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// Whether the entries are equal except for their times.
+    /// Whether both lists have the same managers with the same fields. Timestamps are ignored.
     pub fn same_but_for_time(&self, other: &Self) -> bool {
         let others: BTreeMap<_, _> =
             other.0.iter().map(|entry| (entry.identity(), &entry.fields)).collect();
@@ -105,7 +110,8 @@ impl Managers {
             && self.0.iter().all(|entry| others.get(&entry.identity()) == Some(&&entry.fields))
     }
 
-    /// Records the creation of an object without server-side apply.
+    /// Makes `writer` the owner of the fields of an object that is created without server-side
+    /// apply. `adjust_fields` can remove fields that the writer must not own, such as `status`.
     pub fn create<'a>(
         &mut self,
         object: &Value,
@@ -118,8 +124,8 @@ impl Managers {
         self.transfer_ownership(changes, writer, writer.manager);
     }
 
-    /// Records the changes of an update. An object without managers stays
-    /// untracked until the first apply.
+    /// Makes `writer` the owner of the fields that an update has changed. If the object has no
+    /// managers, ownership is not tracked until the first server-side apply.
     pub fn update(&mut self, changes: Changes, writer: &Writer<'_>) {
         if !self.is_empty() && !changes.is_empty() {
             self.transfer_ownership(changes, writer, writer.manager);
@@ -144,9 +150,10 @@ impl Managers {
         self.clean_up_and_sort();
     }
 
-    /// Applies a configuration and returns the new object, before defaulting.
-    /// Without `force`, changes to fields of other managers are an error and
-    /// leave everything as it is.
+    /// Performs a server-side apply, and returns the new object without defaults.
+    ///
+    /// Unless `force` is true, changing a field of another manager is a conflict. The conflicts are
+    /// then returned, and the managers are not modified.
     pub fn apply<'a>(
         &mut self,
         live: &Value,
@@ -175,6 +182,7 @@ impl Managers {
         let previous_index = managers.0.iter().position(|other| other.is_same_manager(&entry));
         let previous = previous_index.map(|index| managers.0.remove(index));
 
+        // Merge the configuration, and remove the fields that no manager wants any more.
         let mut object = merge::merge_configuration(live.clone(), config, object_type);
         if let Some(previous) = &previous {
             let all_entries = managers.0.iter().chain([&entry]);
@@ -182,17 +190,19 @@ impl Managers {
             let dropped = dropped_fields(&previous.fields, &owned, object_type);
             merge::remove_fields(&mut object, &dropped, object_type);
         }
-        // Another spelling of the same value is no change.
+        // Normalize both objects, so that a different notation of the same value, such as `1000m`
+        // for `1`, does not count as a change.
         let canonical_object = canonical_copy(&object, object_type);
         let live = canonical_copy(live, object_type);
         let live = match object_type {
             Type::BuiltIn(shape) => spelled_like(&live, &canonical_object, Shape::Struct(shape)),
-            // Custom kinds have no quantities.
+            // Custom resources have no quantity fields, whose notation could differ.
             Type::Custom(_) => Cow::Borrowed(&live),
         };
         let Changes { written, removed } = compare(&live, &canonical_object, object_type);
         if !force {
-            // An explicit empty value removes a value that another manager set.
+            // An explicit empty value can remove a value that another manager has set, so such a
+            // removal is a conflict too.
             let mut changed = removed.intersection(&entry.fields);
             changed.union(written.clone());
             let conflicts = managers.find_conflicts(&changed);
@@ -202,13 +212,15 @@ impl Managers {
         }
         managers.revoke_ownership(&written, &removed);
         entry.fields.remove_unownable_fields();
-        // An empty `uid` or `resourceVersion` in the configuration is no change.
+        // Ignore fields that cannot have an owner, so that an empty `uid` or `resourceVersion` in
+        // the configuration does not count as a change.
         let changed = [&written, &removed].into_iter().any(|fields| {
             let mut fields = fields.clone();
             fields.remove_unownable_fields();
             !fields.is_empty()
         });
-        // Explicit empty values do not change the owned fields either.
+        // If the new configuration differs from the previous one only in explicit empty values that
+        // have no effect, the manager keeps its previous set of fields.
         let present_fields = fields(&canonical_object, object_type);
         let previous_fields =
             previous.as_ref().map(|previous| previous.fields.clone()).unwrap_or_default();
@@ -241,7 +253,7 @@ impl Managers {
         conflicts
     }
 
-    /// Removes these fields from all managers.
+    /// Removes the written and the removed fields from the entries of all managers.
     fn revoke_ownership(&mut self, written: &FieldSet, removed: &FieldSet) {
         for entry in &mut self.0 {
             entry.fields.subtract(written);
@@ -249,7 +261,7 @@ impl Managers {
         }
     }
 
-    /// Adds fields to a manager.
+    /// Adds `fields` to the manager that `entry` describes. Adds the entry if that manager is new.
     fn grant_ownership(&mut self, mut entry: ManagedFieldsEntry, fields: FieldSet) {
         match self.0.iter_mut().find(|other| other.is_same_manager(&entry)) {
             Some(existing) => {
@@ -263,14 +275,16 @@ impl Managers {
         }
     }
 
-    /// Drops managers without fields, limits the list, and sorts it.
+    /// Removes the managers that own no fields, limits the number of `Update` entries, and sorts
+    /// the list.
     fn clean_up_and_sort(&mut self) {
         self.0.retain(|entry| !entry.fields.is_empty());
         self.merge_oldest_updaters();
         self.0.sort_by(|a, b| a.sort_key().cmp(&b.sort_key()));
     }
 
-    /// Merges the oldest `Update` entries of each version down to the limit.
+    /// If there are more than `MAX_UPDATERS` entries with the operation `Update`, merges the oldest
+    /// of them into one entry per API version.
     fn merge_oldest_updaters(&mut self) {
         let is_updater = |entry: &ManagedFieldsEntry| entry.operation == Operation::Update;
         let updaters = self.0.iter().filter(|entry| is_updater(entry)).count();
@@ -278,7 +292,8 @@ impl Managers {
         if excess == 0 {
             return;
         }
-        // An entry from an earlier merge comes first, so that a version gets no second one.
+        // Sort the results of earlier merges first, so that they are merged again. Otherwise an API
+        // version could get a second `ancient-changes` entry.
         self.0.sort_by_cached_key(|entry| {
             (entry.manager != ANCIENT_CHANGES_MANAGER, entry.time.clone(), entry.manager.clone())
         });
@@ -309,19 +324,19 @@ fn canonical_copy(object: &Value, object_type: Type<'_>) -> Value {
     let mut object = object.clone();
     let (part, shape) = match object_type {
         Type::BuiltIn(shape) => (Some(&mut object), Some(shape)),
-        // Only the metadata of a custom object has a built-in type.
+        // In a custom resource, only the metadata has a built-in type that can be normalized.
         Type::Custom(_) => (object.get_mut("metadata"), Struct::named("meta.v1.ObjectMeta")),
     };
     if let (Some(part), Some(shape)) = (part, shape) {
         repair(part, Shape::Struct(shape));
-        // Validation of the object refuses malformed values.
+        // Ignore errors here, because validation rejects an object with malformed values later.
         let _ = canonicalize(part, shape);
     }
     object
 }
 
-/// The fields of an applier's last configuration that have no owner now. The
-/// owner of anything below a field of a type owns that field, too.
+/// Returns the fields of a manager's previous configuration that no manager owns any more. A
+/// declared field still counts as owned if anything below that field has an owner.
 fn dropped_fields(previous: &FieldSet, owned: &FieldSet, object_type: Type<'_>) -> FieldSet {
     fn collect_dropped(
         previous: &FieldSet,
@@ -357,7 +372,7 @@ impl ManagedFieldsEntry {
             return None;
         }
         let fields = match entry.get("fieldsV1") {
-            // The root is no path, so `{}` is the empty set.
+            // The root object is never a member of the set, so `{}` means the empty set.
             None | Some(Value::Null) => FieldSet::default(),
             Some(fields) => FieldSet { is_member: false, ..FieldSet::parse(fields)? },
         };
@@ -375,7 +390,7 @@ impl ManagedFieldsEntry {
         })
     }
 
-    /// The key by which the list is sorted.
+    /// Returns the key by which the entries of `managedFields` are sorted.
     fn sort_key(&self) -> (Operation, Option<&str>, &str, &str, &str) {
         (self.operation, self.time.as_deref(), &self.manager, &self.api_version, &self.subresource)
     }
@@ -385,14 +400,16 @@ impl ManagedFieldsEntry {
         self.identity() == other.identity()
     }
 
-    /// An applier has one entry, an updater has one for each version.
+    /// Returns the manager name, subresource and API version that identify an entry. The version is
+    /// `None` for `Apply`, because a manager has one `Apply` entry for all versions, but a separate
+    /// `Update` entry for each version.
     fn identity(&self) -> (&str, &str, Option<&str>) {
         let version = (self.operation == Operation::Update).then_some(&*self.api_version);
         (&self.manager, &self.subresource, version)
     }
 }
 
-/// The form in messages: `"kubectl-edit" using apps/v1`.
+/// Formats the manager as in conflict messages, such as `"kubectl-edit" using apps/v1`.
 impl fmt::Display for ManagedFieldsEntry {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:?}", self.manager)?;

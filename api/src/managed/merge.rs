@@ -1,4 +1,5 @@
-//! Merges a configuration into an object, and removes fields from one.
+//! The two edits that server-side apply makes to an object: merging a configuration into it, and
+//! removing fields from it.
 
 use std::collections::BTreeMap;
 
@@ -7,8 +8,8 @@ use serde_json::Value;
 use super::tree::OwnershipTree;
 use super::{Element, FieldSet, Type};
 
-/// Merges a configuration into an object without removing anything. Lists keep
-/// the object's order unless the configuration has another one.
+/// Merges a configuration into the object `live`, without removing any fields. List items keep
+/// their order, unless the configuration orders them differently.
 pub(super) fn merge_configuration(live: Value, config: &Value, object: Type<'_>) -> Value {
     merge_value(live, config, OwnershipTree::of_object(object))
 }
@@ -39,7 +40,7 @@ pub(super) fn merge_value(live: Value, config: &Value, tree: OwnershipTree<'_>) 
             Value::Array(live),
             Value::Array(new),
         ) => Value::Array(merge_list_items(live, new, tree)),
-        // A null for a non-empty object leaves the object as it is.
+        // A `null` in the configuration does not change an object that has fields.
         (
             OwnershipTree::Struct(_) | OwnershipTree::Schema(..) | OwnershipTree::Map(_),
             Value::Object(live),
@@ -54,8 +55,8 @@ pub(super) fn merge_value(live: Value, config: &Value, tree: OwnershipTree<'_>) 
     }
 }
 
-/// Merges lists by item. The configuration orders its own items. Items that
-/// only the object has keep their place before the next common item.
+/// Merges two lists item by item. The items in the configuration get the configuration's order. An
+/// item that only the live list has stays in front of the next item that both lists have.
 fn merge_list_items(live: Vec<Value>, config: &[Value], tree: OwnershipTree<'_>) -> Vec<Value> {
     let identify = |item: &Value| tree.identify_item(item).ok();
     let config_ids: Vec<Option<Element>> = config.iter().map(identify).collect();
@@ -66,7 +67,7 @@ fn merge_list_items(live: Vec<Value>, config: &[Value], tree: OwnershipTree<'_>)
     let mut live_only_items: Vec<Option<Value>> = Vec::with_capacity(live.len());
     for (element, item) in live_ids.iter().zip(live) {
         match element {
-            // The first of several items with the same key is merged.
+            // If several live items have the same key, only the first of them is merged.
             Some(element) if in_config.contains_key(element) => {
                 shared_items.entry(element.clone()).or_insert(item);
                 live_only_items.push(None);
@@ -80,7 +81,8 @@ fn merge_list_items(live: Vec<Value>, config: &[Value], tree: OwnershipTree<'_>)
     let mut merged = Vec::with_capacity(live_only_items.len() + config.len());
     let mut live_index = 0;
     for (element, item) in config_ids.iter().zip(config) {
-        // Copies the object's items up to the next common one.
+        // Move the items that only the live list has into the result, up to the next item that both
+        // lists have.
         while live_index < live_only_items.len()
             && (live_only_items[live_index].is_some()
                 || live_ids[live_index].as_ref() != shared_ids.peek().copied())
@@ -104,8 +106,7 @@ fn merge_list_items(live: Vec<Value>, config: &[Value], tree: OwnershipTree<'_>)
     merged
 }
 
-/// Removes the fields of the set from the object, each with everything below
-/// it.
+/// Removes each field in `fields` from an object, together with everything below that field.
 pub(super) fn remove_fields(value: &mut Value, fields: &FieldSet, object: Type<'_>) {
     remove_from_value(value, fields, OwnershipTree::of_object(object));
 }
@@ -145,8 +146,8 @@ fn remove_from_value(value: &mut Value, fields: &FieldSet, tree: OwnershipTree<'
     }
 }
 
-/// A nullable field that has lost all its content becomes `null`. That is how an applier's
-/// `null` takes effect.
+/// Sets a nullable field to `null` if all of its content has been removed. In this way, a `null` in
+/// an applied configuration takes effect.
 fn null_if_empty(value: &mut Value, tree: OwnershipTree<'_>) {
     let (OwnershipTree::Schema(schema, _) | OwnershipTree::Items(schema)) = tree else { return };
     let is_empty = value.as_object().is_some_and(|map| map.is_empty())

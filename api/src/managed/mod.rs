@@ -1,19 +1,22 @@
 //! Field ownership (`metadata.managedFields`) and server-side apply.
 //!
-//! Every write makes its client the only owner of the fields that it changes
-//! ([`compare`]). The applier of a configuration owns exactly the fields in it:
-//! they are merged into the object, and fields that only its last configuration
-//! has are removed unless they have another owner. Changing a field of another
-//! owner is a conflict ([`Managers::apply`]).
+//! A *field manager* is a client that writes an object. Every write makes its manager the only
+//! owner of the fields that the write changes ([`compare`]).
 //!
-//! The rules are those of upstream's structured-merge-diff and of
-//! `apimachinery/pkg/util/managedfields`, with two simplifications. Fields are
-//! tracked by their names in the stored version, and only renamed for the
-//! entries of other versions. A field that an applier drops is kept if anything
-//! below it has an owner.
+//! In a server-side apply, the manager sends a *configuration*, and then owns exactly the fields in
+//! that configuration. These fields are merged into the object. Fields that were only in the
+//! manager's previous configuration are removed, unless another manager owns them. Changing a field
+//! that another manager owns is a conflict ([`Managers::apply`]).
 //!
-//! Reading order: `element`, `set`, `types`, `tree` (units of ownership), `fields`,
-//! `compare`, `merge`, `managers`, `last_applied`.
+//! The rules are those of Kubernetes' `structured-merge-diff` and
+//! `apimachinery/pkg/util/managedfields`, with two simplifications:
+//! - Fields are tracked by their names in the stored version. They are renamed only when an entry
+//!   of another version is read or written.
+//! - A field that a manager drops from its configuration is kept if anything below the field has an
+//!   owner.
+//!
+//! Read the modules in this order: `element`, `set`, `types`, `tree` (which parts of a value can
+//! have separate owners), `fields`, `compare`, `merge`, `managers`, `last_applied`.
 
 mod element;
 mod set;

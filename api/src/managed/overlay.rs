@@ -1,13 +1,16 @@
-//! Changes by admission policies: merged like an applied configuration, but nobody becomes
-//! the owner of a field.
+//! Merges the changes that a mutating admission policy makes into an object.
+//!
+//! The changes are merged like the configuration of a server-side apply, but no manager becomes the
+//! owner of a field.
 
 use serde_json::Value;
 
 use super::tree::OwnershipTree;
 use super::{Type, check, merge};
 
-/// Merges a configuration into an object without removing anything. `object_type` is `None` for an
-/// object of an unknown type. The errors are upstream's.
+/// Merges an admission policy's configuration into an object, without removing any fields.
+/// `object_type` is `None` if the object's type is unknown. The errors have the same text as in
+/// Kubernetes.
 pub fn overlay(
     object: Value,
     config: &Value,
@@ -29,8 +32,8 @@ pub fn overlay(
     Ok(merge::merge_configuration(object, config, object_type))
 }
 
-/// Finds the lists and objects that can only be replaced as a whole. A policy would drop
-/// what is in them without having seen it.
+/// Collects the paths of the atomic lists and objects in a configuration. These can only be
+/// replaced as a whole, so a policy that sets them could delete existing content by accident.
 fn collect_atomic_paths(
     config: &Value,
     tree: OwnershipTree<'_>,

@@ -1,7 +1,8 @@
-//! Field names in the managed fields of versions that differ from the stored one.
+//! Translates the field names in `managedFields` between an API version and the stored version.
 //!
-//! An entry names its fields as its `apiVersion` does, since clients extract their own fields
-//! with it. Ownership is computed with the stored names.
+//! An entry of `managedFields` uses the field names of its own `apiVersion`, because clients use
+//! the entry to extract their fields from an object. Skiff computes ownership with the field names
+//! of the stored version.
 
 use std::borrow::Cow;
 
@@ -9,7 +10,8 @@ use super::FieldSet;
 
 type FieldPath = &'static [&'static str];
 
-/// A field of a version, and the stored fields that hold it.
+/// The path of a field in some API version, and the paths of the corresponding fields in the stored
+/// version.
 type RenamedField = (FieldPath, &'static [FieldPath]);
 
 const EVENT_RENAMES: &[RenamedField] = &[

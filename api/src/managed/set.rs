@@ -1,4 +1,5 @@
-//! Field sets: sets of paths, stored as trees.
+//! `FieldSet`: a set of field paths, such as the fields that one manager owns. The set is stored as
+//! a tree.
 
 use std::cmp::Ordering;
 
@@ -8,8 +9,8 @@ use serde_json::{Map, Value};
 
 use super::Element;
 
-/// A set of paths: a tree whose nodes record whether their path is in the set.
-/// It has no empty nodes, and children are sorted.
+/// A set of field paths, stored as a tree in which each node records whether its path is in the
+/// set. The children of a node are sorted, and no child is empty.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct FieldSet {
     /// Whether the path to this node is in the set.
@@ -18,10 +19,10 @@ pub struct FieldSet {
 }
 
 impl FieldSet {
-    /// The set with only the path to the node itself.
+    /// A node that is itself in the set, and has no children.
     pub(super) const LEAF: FieldSet = FieldSet { is_member: true, children: Vec::new() };
 
-    /// Creates a node from children in any order; empty ones are left out.
+    /// Creates a node from children that may be in any order. Empty children are left out.
     pub(super) fn from_children(
         is_member: bool,
         children: impl Iterator<Item = (Element, Self)>,
@@ -32,7 +33,8 @@ impl FieldSet {
         )
     }
 
-    /// The part of [`Self::node`] that is compiled once, not for each iterator.
+    /// Creates a node after sorting its children and merging duplicates. This is separate from the
+    /// generic `from_children`, so that it is not compiled again for each iterator type.
     fn from_unsorted_children(is_member: bool, mut children: Vec<(Element, Self)>) -> Self {
         if !children.is_sorted_by(|a, b| a.0 < b.0) {
             children.sort_by(|a, b| a.0.cmp(&b.0));
@@ -47,10 +49,10 @@ impl FieldSet {
         Self { is_member, children }
     }
 
-    /// Parses `fieldsV1`; `None` if it is malformed.
+    /// Parses the `fieldsV1` of a `managedFields` entry. Returns `None` if it is malformed.
     pub fn parse(fields: &Value) -> Option<Self> {
         let Value::Object(map) = fields else { return None };
-        // An empty object stands for its own path.
+        // In `fieldsV1`, an empty object means that the path to this object is in the set.
         if map.is_empty() {
             return Some(Self::LEAF);
         }
@@ -75,7 +77,7 @@ impl FieldSet {
         !self.is_member && self.children.is_empty()
     }
 
-    /// The subset below an element.
+    /// Returns the part of the set that begins with `element`, or `None` if no path begins with it.
     pub fn child(&self, element: &Element) -> Option<&Self> {
         let index =
             self.children.binary_search_by(|(child_element, _)| child_element.cmp(element)).ok()?;
@@ -113,7 +115,8 @@ impl FieldSet {
         }
     }
 
-    /// The union of many sets. Adding them one by one would be quadratic.
+    /// Returns the union of many sets. It merges them in halves, because adding the sets one by one
+    /// would take quadratic time.
     pub(super) fn union_of(mut sets: Vec<Self>) -> Self {
         if sets.len() < 2 {
             return sets.pop().unwrap_or_default();
@@ -123,7 +126,8 @@ impl FieldSet {
         union
     }
 
-    /// Removes the subset at a path of fields, and returns it.
+    /// Removes everything at and below `path`, and returns the removed part. `path` is a list of
+    /// field names.
     pub fn take(&mut self, path: &[&'static str]) -> Self {
         let Some((name, remaining_path)) = path.split_first() else { return std::mem::take(self) };
         let field = Element::Field((*name).into());
@@ -133,14 +137,14 @@ impl FieldSet {
         taken
     }
 
-    /// Adds a set below a path of fields.
+    /// Adds all paths of `set`, each prefixed with the field names in `path`.
     pub(super) fn insert_at_path(&mut self, path: &[&'static str], set: Self) {
         self.union(path.iter().rfold(set, |set, name| {
             Self::from_children(false, [(Element::Field((*name).into()), set)].into_iter())
         }));
     }
 
-    /// Removes the paths of `other`, but not the paths below them.
+    /// Removes exactly the paths that are in `other`. Longer paths that begin with them are kept.
     pub fn subtract(&mut self, other: &Self) {
         self.is_member &= !other.is_member;
         if other.children.is_empty() {
@@ -154,7 +158,7 @@ impl FieldSet {
         });
     }
 
-    /// The paths in both sets.
+    /// Returns the paths that are in both `self` and `other`.
     pub fn intersection(&self, other: &Self) -> Self {
         let children = self.children.iter().filter_map(|(element, child)| {
             Some((element.clone(), child.intersection(other.child(element)?)))
@@ -162,7 +166,7 @@ impl FieldSet {
         Self::from_children(self.is_member && other.is_member, children)
     }
 
-    /// Removes a field and everything below it.
+    /// Removes the top-level field `name` and all paths below it.
     pub fn remove_field(&mut self, name: &str) {
         self.children
             .retain(|(element, _)| !matches!(element, Element::Field(field) if field == name));
@@ -174,16 +178,17 @@ impl FieldSet {
         usize::from(self.is_member) + below
     }
 
-    /// The paths as in messages, such as `.spec.replicas`, up to a total length
-    /// in bytes. A thousand paths may share a very long name, so the full text
-    /// can be much longer than the request.
+    /// Formats the paths for error messages, such as `.spec.replicas`. Stops before their total
+    /// length exceeds `bytes`. The limit is needed because many paths can share a very long field
+    /// name, so the full text could be much longer than the request.
     pub fn paths(&self, bytes: usize) -> Vec<String> {
         let mut paths = Vec::new();
         self.collect_paths(&mut String::new(), bytes, &mut paths);
         paths
     }
 
-    /// Adds paths while they fit. Returns the room left, `None` if there is none.
+    /// Appends this node's paths to `paths` as long as they fit into `bytes_left`. Returns the
+    /// number of bytes that remain, or `None` if a path did not fit.
     fn collect_paths(
         &self,
         path: &mut String,
@@ -205,8 +210,8 @@ impl FieldSet {
     }
 }
 
-/// Writes `fieldsV1`. A leaf is an empty object; a node with children has the
-/// key `.` if its own path is in the set.
+/// Serializes the set as `fieldsV1`. A leaf becomes an empty object. A node with children gets the
+/// additional key `.` if the node's own path is in the set.
 impl Serialize for FieldSet {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let needs_dot_key = self.is_member && !self.children.is_empty();
@@ -250,7 +255,7 @@ mod tests {
                 ".spec.ports[port=80,protocol=\"TCP\"].port"
             ]
         );
-        // The same keys in another order are the same item.
+        // Two elements that list the same keys in a different order refer to the same item.
         let other = json!({"k:{\"b\":1,\"a\":2}": {"f:x": {}}, "k:{\"a\":2,\"b\":1}": {"f:y": {}}});
         assert_eq!(parse_set(other).paths(ALL), ["[a=2,b=1].x", "[a=2,b=1].y"]);
         for fields in [json!([]), json!({"spec": {}}), json!({"f:a": 1}), json!({"f:a": {"x": {}}})]

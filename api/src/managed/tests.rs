@@ -1,4 +1,4 @@
-//! Examples of field ownership, and properties over random objects.
+//! Tests of field ownership: worked examples, and property tests with random objects.
 
 use proptest::prelude::*;
 use serde_json::{Value, json};
@@ -17,7 +17,7 @@ fn writer<'a>(manager: &'a str, now: &'a str) -> Writer<'a> {
     Writer { manager, subresource: "", api_version: "v1", now }
 }
 
-/// The managers as `manager operation: paths`.
+/// Formats each manager as `MANAGER OPERATION: PATHS`.
 fn owner_lines(managers: &Managers) -> Vec<String> {
     let list = serde_json::to_value(managers).unwrap();
     let entries = list.as_array().unwrap().iter().map(|entry| {
@@ -40,7 +40,7 @@ fn apply_config_map(
         .map_err(|conflicts| conflict_lines(&conflicts))
 }
 
-/// Conflicts as `MANAGER PATH…`.
+/// Formats each conflict as `MANAGER PATHS`.
 fn conflict_lines(conflicts: &[Conflict]) -> Vec<String> {
     let show = |c: &Conflict| format!("{} {}", c.manager, c.fields.paths(usize::MAX).join(" "));
     conflicts.iter().map(show).collect()
@@ -118,7 +118,7 @@ fn an_update_owns_the_fields_it_changes() {
         owner_lines(&managers),
         ["first Update: .data .data.b", "second Update: .data.a .data.d"]
     );
-    // An untracked object stays untracked.
+    // An update does not add managers to an object that has none.
     let mut untracked = Managers::default();
     untracked.update(compare(&old, &new, config_map), &writer("second", T2));
     assert!(untracked.is_empty());
@@ -134,7 +134,7 @@ fn an_applier_owns_the_fields_of_its_configuration() {
     assert_eq!(first_applied["data"], json!({"a": "1", "b": "1"}));
     assert_eq!(owner_lines(&managers), ["one Apply: .data.a .data.b"]);
 
-    // Equal values are shared, different ones are a conflict.
+    // Managers that apply the same value share the field. A different value is a conflict.
     let shared = apply_config_map(
         &mut managers,
         &first_applied,
@@ -234,7 +234,8 @@ fn lists_merge_by_item() {
             .collect();
         assert_eq!(seen.join(" "), expected, "{name}");
     }
-    // A port without a protocol is the TCP port; a set gets the new values.
+    // A port without a protocol matches the TCP port. A list of the type `set` gains the new
+    // values.
     let config = json!({"metadata": {"finalizers": ["y", "z"]}, "spec": {"containers": [
         {"name": "b", "ports": [{"containerPort": 80, "name": "web"}]}]}});
     let merged = merge::merge_configuration(live, &config, pod.into());
@@ -271,7 +272,7 @@ fn a_dropped_item_is_removed_with_its_defaults() {
         config(json!([{"name": "a"}, {"name": "b", "securityContext": {"privileged": true}}]));
     let mut live =
         managers.apply(&json!({}), &two_containers, deployment, &writer("me", T1), false).unwrap();
-    // Defaults have no owner and are removed with their parent.
+    // Default values have no owner, so they are removed together with their parent.
     live["spec"]["template"]["spec"]["containers"][1]["imagePullPolicy"] = json!("Always");
     live["spec"]["strategy"]["rollingUpdate"] = json!({"maxSurge": 1});
     let one_container = json!({"metadata": {"name": "d"}, "spec": {"template": {"spec": {"containers": [{"name": "a"}]}}}});
@@ -356,7 +357,7 @@ fn server_side_apply_takes_over_from_client_side_apply() {
     live["metadata"]["annotations"] = json!({LAST_APPLIED: applied.to_string()});
     let mut managers = Managers::default();
     managers.create(&live, config_map, &writer("kubectl-client-side-apply", T1), |_| {});
-    // Another client changes b.
+    // Another client changes the key `b`.
     let mut changed = live.clone();
     changed["data"]["b"] = json!("edited");
     managers.update(compare(&live, &changed, config_map), &writer("edit", T1));
@@ -392,8 +393,8 @@ fn an_explicit_zero_value_conflicts_with_another_value() {
     assert_eq!(owner_lines(&managers), ["b Apply: .spec.hostNetwork"]);
 }
 
-/// An equal configuration with explicit empty values and quantities in other
-/// units.
+/// Returns an equivalent configuration that is written differently: with explicit empty values, and
+/// with quantities in other units.
 fn with_other_notation(mut config: Value) -> Value {
     let spec = &mut config["spec"];
     spec["minReadySeconds"] = json!(0);
@@ -454,14 +455,14 @@ fn prune_nulls(value: &mut Value) {
     }
 }
 
-/// Configurations that server-side apply accepts.
+/// Generates random Deployment configurations that server-side apply accepts.
 fn any_valid_config() -> impl Strategy<Value = Value> {
     any_config().prop_filter("duplicates", |config| {
         check(config, struct_named("apps.v1.Deployment")).is_ok()
     })
 }
 
-/// The object without empty lists and maps.
+/// Returns a Deployment in canonical form, without empty lists and maps.
 fn without_empty_values(mut object: Value) -> Value {
     crate::shape::canonicalize(&mut object, struct_named("apps.v1.Deployment")).unwrap();
     fn drop_empty(value: &mut Value) {
@@ -502,7 +503,7 @@ proptest! {
             prop_assert_eq!(&managers, &before);
             crate::shape::canonicalize(&mut again, deployment).unwrap();
             prop_assert!(crate::shape::same(&live, &again, Shape::Struct(deployment)));
-            // It is no conflict for another manager either.
+            // The other notation also causes no conflict when a different manager applies it.
             prop_assert!(managers.apply(&live, second, deployment, &writer("you", T2), false).is_ok());
         }
     }
@@ -529,7 +530,7 @@ proptest! {
         let before = managers.clone();
         if let Ok(applied) = managers.apply(&live, &config, deployment, &writer("me", T1), false) {
             let back = managers.apply(&applied, &named, deployment, &writer("me", T2), false).unwrap();
-            // Lists may have another order.
+            // Use `compare` instead of `==`, because the order of list items may have changed.
             let same = compare(&without_empty_values(live), &without_empty_values(back), deployment);
             prop_assert!(same.is_empty(), "{:?}", same);
             prop_assert_eq!(owner_lines(&managers), owner_lines(&before));
@@ -563,7 +564,7 @@ proptest! {
     #[test]
     fn parsing_managed_fields_never_panics(text in r#"\[\{("[a-z:.{}]{0,6}":(\{\}|"x"|1|null),?){0,3}\}\]"#) {
         if let Ok(value) = serde_json::from_str::<Value>(&text) {
-            // Both a result and an error are fine; a panic is not.
+            // Parsing may succeed or fail. The test only checks that it does not panic.
             let _ = Managers::parse(&value);
             let _ = FieldSet::parse(&value[0]);
         }

@@ -1,5 +1,7 @@
-//! Units of ownership: divides values by their shape into parts that can have
-//! owners of their own.
+//! Decides which parts of a value can be owned separately by different field managers.
+//!
+//! For example, each container of a pod can have its own owner, but a container's `args` are owned
+//! as a whole. The decision follows the value's built-in type or its CRD schema.
 
 use std::borrow::Cow;
 
@@ -9,30 +11,32 @@ use super::{Element, Type};
 use crate::custom::schema::{self, Schema};
 use crate::shape::{self, Field, ListType, Shape, Struct};
 
-/// Division of a value into parts with owners of their own.
+/// Describes how a value is divided into parts that can have separate owners.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum OwnershipTree<'a> {
-    /// No parts: plain values, and atomic lists, maps and types.
+    /// The value is owned as a whole. It is a scalar, or an atomic list, map or struct.
     Leaf,
-    /// By the fields of its type.
+    /// An object of a built-in type. Each field is owned separately.
     Struct(&'static Struct),
-    /// By key.
+    /// A map of a built-in type. Each key is owned separately.
     Map(shape::Element),
-    /// By item; the values of these fields, comma-separated, identify an item.
+    /// A list in which each item is owned separately. The string lists the key fields that identify
+    /// an item, separated by commas.
     Keyed(shape::Element, &'static str),
-    /// By item; items are plain values.
+    /// A list of scalar values, in which each value is owned separately.
     Set,
-    /// By the fields of a custom object. The flag tells whether it has metadata.
+    /// An object that a CRD's schema describes. Each field is owned separately. The `bool` is true
+    /// if the object has its own `apiVersion`, `kind` and `metadata`.
     Schema(&'a Schema, bool),
-    /// By item, as the schema of the list says.
+    /// A list that a CRD's schema describes. Each item is owned separately.
     Items(&'a Schema),
-    /// By content: objects by key, other values not at all. Upstream's "deduced"
-    /// types.
+    /// A value without a known type. Each key of an object is owned separately, and any other value
+    /// is owned as a whole. Kubernetes calls this a "deduced" type.
     Any,
 }
 
 impl<'a> OwnershipTree<'a> {
-    /// Division of a whole object.
+    /// Returns the ownership tree for a complete object of the given type.
     pub(super) fn of_object(object: Type<'a>) -> Self {
         match object {
             Type::BuiltIn(shape) => Self::Struct(shape),
@@ -67,7 +71,8 @@ impl<'a> OwnershipTree<'a> {
         Self::of_shape(field.shape(), field.list_type)
     }
 
-    /// The member of that name; `None` if the type has no such field.
+    /// Looks up the field or map key `name` of an object. Returns `None` if the object's type has
+    /// no such field.
     pub(super) fn find_member(self, name: &str) -> Option<ObjectMember<'a>> {
         let map_key = |tree| ObjectMember { field: None, is_declared: false, tree };
         match self {
@@ -81,7 +86,7 @@ impl<'a> OwnershipTree<'a> {
             }
             Self::Map(value) => Some(map_key(Self::of_shape(value.shape(), ListType::Default))),
             Self::Schema(_, true) if matches!(name, "apiVersion" | "kind" | "metadata") => {
-                // Every kind has these fields.
+                // These three fields are the same in all kinds, so take their types from ConfigMap.
                 Self::Struct(Struct::named("core.v1.ConfigMap")?).find_member(name)
             }
             Self::Schema(schema, _) => match (schema.property(name), &schema.additional) {
@@ -97,7 +102,7 @@ impl<'a> OwnershipTree<'a> {
         }
     }
 
-    /// Division of an item.
+    /// Returns the ownership tree for the items of this list.
     pub(super) fn item_tree(self) -> Self {
         match self {
             Self::Keyed(item, _) => Self::of_shape(item.shape(), ListType::Default),
@@ -108,7 +113,7 @@ impl<'a> OwnershipTree<'a> {
         }
     }
 
-    /// Division of the value below a path element.
+    /// Returns the ownership tree for the field or list item that `element` selects.
     pub(super) fn child_tree(self, element: &Element) -> Self {
         match (self, element) {
             (_, Element::Field(name)) => {
@@ -118,7 +123,8 @@ impl<'a> OwnershipTree<'a> {
         }
     }
 
-    /// The path element that identifies an item of this list, or why it has none.
+    /// Returns the path element that identifies an item of this list. Fails if the item cannot be
+    /// identified, for example because it has no key fields.
     pub(super) fn identify_item(self, item: &Value) -> Result<Element, UnidentifiableItem> {
         match self {
             Self::Keyed(element, keys) => {
@@ -143,7 +149,7 @@ impl<'a> OwnershipTree<'a> {
     }
 }
 
-/// The reason why an item of a list has no identity, in upstream's words.
+/// The reason why a list item cannot be identified. The messages are the same as in Kubernetes.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum UnidentifiableItem {
     #[error("associative list without keys has an element that's a map type")]
@@ -162,19 +168,19 @@ pub(super) enum UnidentifiableItem {
     NoKeys(Vec<String>),
 }
 
-/// A member of an object, looked up once.
+/// The type information for one field or map key of an object, so that it is looked up only once.
 #[derive(Clone, Copy)]
 pub(super) struct ObjectMember<'a> {
-    /// The field of a built-in type.
+    /// The field's description if the member is a field of a built-in type, and otherwise `None`.
     pub(super) field: Option<&'static Field>,
-    /// Whether it is a field of the object's type, and not the key of a map.
+    /// Whether the member is a field that the object's type declares, rather than a key of a map.
     pub(super) is_declared: bool,
-    /// Division of its value.
+    /// Describes how the member's value is divided into separately owned parts.
     pub(super) tree: OwnershipTree<'a>,
 }
 
 impl ObjectMember<'_> {
-    /// The element that leads to the member called `name`.
+    /// Returns the path element for this member, whose name is `name`.
     pub(super) fn path_element(self, name: &str) -> Element {
         Element::Field(match self.field {
             Some(field) => Cow::Borrowed(field.name),
@@ -209,12 +215,13 @@ fn identify_by_keys<'k>(
     Ok(Element::Key(Value::Object(key_fields).to_string()))
 }
 
-/// The members of an object; none if it is not one.
+/// Returns the members of a JSON object. Returns `None` if the value is missing, empty or not an
+/// object.
 pub(super) fn non_empty_members(value: Option<&Value>) -> Option<&Map<String, Value>> {
     value.and_then(Value::as_object).filter(|map| !map.is_empty())
 }
 
-/// The items of a list; none if it is not one.
+/// Returns the items of a JSON list, or an empty slice if the value is missing or not a list.
 pub(super) fn list_items_or_empty(value: Option<&Value>) -> &[Value] {
     value.and_then(Value::as_array).map_or(&[], Vec::as_slice)
 }

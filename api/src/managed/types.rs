@@ -1,19 +1,19 @@
-//! Types of objects, which decide how their fields are owned.
+//! The type information from which field ownership is computed, for both built-in and custom kinds.
 
 use crate::custom::{Kind, schema::Schema};
 use crate::shape::Struct;
 
-/// The types of a kind's fields.
+/// The source of the type information for a kind's fields.
 #[derive(Debug, Clone)]
 pub enum FieldTypes {
-    /// Those of a built-in kind.
+    /// The field types come from the Rust description of a built-in kind.
     BuiltIn(&'static Struct),
-    /// Those of a custom kind.
+    /// The field types come from the schema in the CRD of a custom kind.
     Custom(Kind),
 }
 
 impl FieldTypes {
-    /// The type of a whole object.
+    /// Returns the type of a complete object of this kind.
     pub fn object(&self) -> Type<'_> {
         match self {
             Self::BuiltIn(shape) => Type::BuiltIn(shape),
@@ -22,7 +22,7 @@ impl FieldTypes {
     }
 }
 
-/// The type of a whole object.
+/// The type of a complete object: either a built-in type or the schema of a custom kind.
 #[derive(Debug, Clone, Copy)]
 pub enum Type<'a> {
     /// A built-in type.

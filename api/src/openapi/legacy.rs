@@ -1,23 +1,26 @@
-//! Schemas of removed API versions that differ from the current kind.
+//! Builds OpenAPI schemas for API versions that Kubernetes has removed, but that Skiff still
+//! serves.
 //!
-//! Old clients validate manifests against these schemas before sending them, so
-//! the schemas must allow everything that `versions::convert` accepts: a
-//! workload without a selector, the first form of an ingress backend. Types with
-//! many differences are described as objects without fields, which clients
-//! accept.
+//! Such a schema starts as the schema of the current version, and is edited where the two versions
+//! differ. Old clients validate a manifest against the schema before they send it. The schema must
+//! therefore allow everything that `versions::convert` accepts, such as a workload without a
+//! selector, or the old form of an Ingress backend. A type with many differences is described as an
+//! object without fields, for which clients accept any content.
 //!
-//! Left out: devices. Clients of that age leave validation to the server.
+//! The old versions of the device API are left out, because clients of that time already leave
+//! validation to the server.
 
 use serde_json::{Map, Value, json};
 
 use crate::catalogue::Resource;
 use crate::untyped::Place as _;
 
-/// Differences of a removed version, in the kind and the types below it.
+/// Describes how the schemas of a removed API version differ from those of the current version.
 struct SchemaDifference {
-    /// The types that differ and all types that refer to them, without prefix.
+    /// The short names of the types that differ, and of all types that refer to them.
     types: &'static [&'static str],
-    /// Edits the schema of one of them, or of the kind itself.
+    /// Converts a current schema into its old form. It is called with the name and schema of the
+    /// kind itself, and of each type in `types`.
     edit: fn(&str, &mut Value),
 }
 
@@ -85,9 +88,11 @@ fn schema_difference_of(resource: &Resource) -> Option<SchemaDifference> {
     }
 }
 
-/// Gives a removed version types of its own where they differ from the current
-/// ones. `name` is the name of its schema, `definitions` are the types that the
-/// schema refers to. Returns the new names with the current ones.
+/// Gives a removed API version its own copies of the types that differ from the current version.
+///
+/// `name` is the name of the kind's schema, and `definitions` contains the types to which that
+/// schema refers. For each copied type, returns the name of the copy and the name of the current
+/// type.
 pub(super) fn separate_legacy_types(
     resource: &Resource,
     name: &str,
@@ -119,7 +124,7 @@ pub(super) fn separate_legacy_types(
     names
 }
 
-/// Points references to the current types at the types set apart.
+/// Replaces each `$ref` to a current type with a `$ref` to the removed version's copy of that type.
 fn redirect_references(schema: &mut Value, names: &[(String, String)]) {
     match schema {
         Value::Array(items) => items.iter_mut().for_each(|item| redirect_references(item, names)),
@@ -136,8 +141,8 @@ fn redirect_references(schema: &mut Value, names: &[(String, String)]) {
     }
 }
 
-/// The selector is optional, since the template implies it; two fields are
-/// accepted and dropped.
+/// Edits the schema of an old workload. The selector is optional, because it can be derived from
+/// the pod template. The fields `rollbackTo` and `templateGeneration` are accepted but ignored.
 fn edit_legacy_workload(name: &str, schema: &mut Value) {
     make_optional(schema, "selector");
     let properties = schema.place(&["properties"]);
@@ -170,7 +175,8 @@ fn edit_legacy_workload(name: &str, schema: &mut Value) {
     }
 }
 
-/// A backend has the name and port of a service; the type of a path is optional.
+/// Edits the schemas of an old Ingress. A backend has `serviceName` and `servicePort`, and
+/// `pathType` is optional.
 fn edit_legacy_ingress(name: &str, schema: &mut Value) {
     match name {
         "IngressSpec" => {
@@ -207,7 +213,8 @@ fn edit_legacy_ingress(name: &str, schema: &mut Value) {
     }
 }
 
-/// The first autoscalers: v1 under other names.
+/// Edits the schema of the oldest HorizontalPodAutoscalers, which have the fields of
+/// `autoscaling/v1` under different names.
 fn edit_legacy_autoscaler(name: &str, schema: &mut Value) {
     if name == "HorizontalPodAutoscalerSpec" {
         for field in ["behavior", "metrics", "scaleTargetRef"] {
@@ -218,7 +225,8 @@ fn edit_legacy_autoscaler(name: &str, schema: &mut Value) {
     }
 }
 
-/// Metrics with other field names.
+/// Allows any fields in the metrics of `autoscaling/v2beta1`, because their names differ from the
+/// current ones.
 fn edit_legacy_metrics(name: &str, schema: &mut Value) {
     if matches!(name, "MetricSpec" | "MetricStatus") {
         for source in ["containerResource", "external", "object", "pods", "resource"] {
@@ -227,14 +235,14 @@ fn edit_legacy_metrics(name: &str, schema: &mut Value) {
     }
 }
 
-/// Fields that only v1 requires.
+/// Makes those fields optional that are required only in version `v1`.
 fn relax_v1_required_fields(_: &str, schema: &mut Value) {
     for field in ["admissionReviewVersions", "sideEffects", "signerName", "status"] {
         make_optional(schema, field);
     }
 }
 
-/// Fields that the current types do not have.
+/// Adds the fields that exist in a removed API version but not in the current types.
 fn add_legacy_fields(name: &str, schema: &mut Value) {
     let (field, shape) = match name {
         "Endpoint" => {
@@ -253,7 +261,7 @@ fn add_legacy_fields(name: &str, schema: &mut Value) {
     schema.put(&["properties", field], shape);
 }
 
-/// Events with other field names than core events.
+/// Edits the schema of a `v1beta1` Event, whose field names differ from those of a core Event.
 fn edit_legacy_event(_: &str, schema: &mut Value) {
     for field in ["involvedObject", "message", "reportingComponent", "source"] {
         remove_property(schema, field);
@@ -269,7 +277,7 @@ fn edit_legacy_event(_: &str, schema: &mut Value) {
     schema.put(&["properties", "deprecatedCount"], json!({"type": "integer", "format": "int32"}));
 }
 
-/// RuntimeClasses with a `spec`.
+/// Edits the schema of a `v1alpha1` RuntimeClass, which has its fields inside a `spec`.
 fn edit_legacy_runtime_class(_: &str, schema: &mut Value) {
     for field in ["handler", "overhead", "scheduling"] {
         remove_property(schema, field);
@@ -284,7 +292,7 @@ fn remove_property(schema: &mut Value, field: &str) {
     }
 }
 
-/// Makes a field optional.
+/// Removes a field from the schema's list of `required` fields.
 fn make_optional(schema: &mut Value, field: &str) {
     let Some(map) = schema.as_object_mut() else { return };
     if let Some(Value::Array(required)) = map.get_mut("required") {

@@ -1,12 +1,12 @@
-//! OpenAPI documents, generated from the types and the catalogue.
+//! Generates the OpenAPI documents that describe the API, from the types and the catalogue.
 //!
-//! Newer clients read version 3, one document per group version. Older ones read
-//! version 2, one document for all kinds, as JSON or protobuf. kubectl uses them
-//! for `kubectl explain`, for merging lists, and to detect server-side field
-//! validation by the query parameters of a PATCH.
+//! Newer clients read OpenAPI version 3, which has one document per group version. Older clients
+//! read version 2, which is one document for all kinds, as JSON or protobuf. kubectl uses the
+//! documents for `kubectl explain` and for merging lists. It also looks at the query parameters of
+//! PATCH operations, to find out whether the server supports field validation.
 //!
-//! Documents are large and rarely requested, so each call generates them anew.
-//! The caller may cache the bytes.
+//! The documents are large and rarely requested, so each call generates them again. The caller may
+//! cache the bytes.
 
 mod legacy;
 mod operations;
@@ -19,11 +19,12 @@ use serde_json::{Map, Value, json};
 
 use crate::catalogue::{Catalogue, Resource};
 
-/// Content type of version 2 in protobuf, in responses.
+/// The `Content-Type` of a response that contains the OpenAPI v2 document as protobuf.
 pub const V2_PROTOBUF: &str = "application/com.github.proto-openapi.spec.v2.v1.0+protobuf";
 
-/// The same type in the `Accept` header of kubectl. `@` is not allowed in a
-/// media type, so a response must not repeat it: Go's parser refuses it.
+/// The media type with which kubectl requests the protobuf document in its `Accept` header. A
+/// response must not repeat this type, because `@` is not allowed in a media type and Go's parser
+/// rejects it.
 pub const V2_PROTOBUF_ASKED: &str = "application/com.github.proto-openapi.spec.v2@v1.0+protobuf";
 
 /// The two versions of OpenAPI.
@@ -34,7 +35,7 @@ enum OpenApiVersion {
 }
 
 impl OpenApiVersion {
-    /// A reference to a schema.
+    /// Returns a `$ref` object that points to the schema called `name`.
     fn schema_reference(self, name: &str) -> Value {
         let prefix = match self {
             OpenApiVersion::V2 => "#/definitions/",
@@ -44,8 +45,8 @@ impl OpenApiVersion {
     }
 }
 
-/// The index of version 3 with the URL of each document. The hash in a URL
-/// changes with the document, so that clients may cache it forever.
+/// Returns the OpenAPI v3 index, which lists the URL of each document. Each URL contains a hash
+/// that changes when the document changes, so clients may cache a document forever.
 pub fn v3_index(catalogue: &Catalogue) -> Value {
     let mut paths = Map::new();
     for (group, versions) in catalogue.groups() {
@@ -58,17 +59,18 @@ pub fn v3_index(catalogue: &Catalogue) -> Value {
     json!({"paths": paths})
 }
 
-/// The hash of the version 3 document of a group version.
+/// Returns a hash that changes whenever the OpenAPI v3 document of a group version changes.
 pub fn v3_hash(catalogue: &Catalogue, group: &str, version: &str) -> String {
     hash_document_inputs(catalogue.members(group, version).iter().copied())
 }
 
-/// The hash of the documents with all kinds.
+/// Returns a hash that changes whenever a document that describes all kinds changes.
 pub fn hash_of_all(catalogue: &Catalogue) -> String {
     hash_document_inputs(catalogue.all())
 }
 
-/// Hashes the inputs of a document: its kinds and the code.
+/// Hashes everything from which a document is generated: its resources and this crate's source
+/// code.
 fn hash_document_inputs<'a>(kinds: impl Iterator<Item = &'a Resource>) -> String {
     let mut hasher = DefaultHasher::new();
     env!("SKIFF_API_SOURCES").hash(&mut hasher);
@@ -83,7 +85,8 @@ fn hash_document_inputs<'a>(kinds: impl Iterator<Item = &'a Resource>) -> String
     format!("{:016X}", hasher.finish())
 }
 
-/// The version 3 document of a group version; `None` if it is not served.
+/// Generates the OpenAPI v3 document of a group version. Returns `None` if that group version is
+/// not served.
 pub fn v3(catalogue: &Catalogue, group: &str, version: &str) -> Option<Value> {
     let members = catalogue.members(group, version);
     if members.is_empty() {
@@ -105,7 +108,7 @@ pub fn v3(catalogue: &Catalogue, group: &str, version: &str) -> Option<Value> {
     }))
 }
 
-/// The version 2 document with all kinds.
+/// Generates the OpenAPI v2 document, which describes all kinds.
 pub fn v2(catalogue: &Catalogue) -> Value {
     let dialect = OpenApiVersion::V2;
     let mut paths = Map::new();
@@ -122,17 +125,18 @@ pub fn v2(catalogue: &Catalogue) -> Value {
     })
 }
 
-/// The version 2 document in protobuf, for requests with [`V2_PROTOBUF_ASKED`].
+/// Generates the OpenAPI v2 document as protobuf, for clients that request [`V2_PROTOBUF_ASKED`].
 pub fn v2_protobuf(catalogue: &Catalogue) -> Vec<u8> {
     proto::encode_v2_document(&v2(catalogue))
 }
 
-/// Whether these bytes are a version 2 document in protobuf.
+/// Whether `bytes` contains an OpenAPI v2 document that is encoded as protobuf.
 pub fn is_v2_protobuf(bytes: &[u8]) -> bool {
     proto::is_v2_document(bytes)
 }
 
-/// `api/v1` or `apis/apps/v1`.
+/// Returns the URL path of a group version without a leading slash, such as `api/v1` or
+/// `apis/apps/v1`.
 fn group_version_path(group: &str, version: &str) -> String {
     if group.is_empty() { format!("api/{version}") } else { format!("apis/{group}/{version}") }
 }

@@ -1,5 +1,5 @@
-//! Paths of a document: the operations on each resource with their URLs and
-//! query parameters.
+//! Generates the `paths` section of an OpenAPI document: the URLs of each resource, with their
+//! operations and query parameters.
 
 use serde_json::{Map, Value, json};
 
@@ -8,7 +8,7 @@ use super::{OpenApiVersion, group_version_path};
 use crate::catalogue::{Resource, Subresource};
 use crate::untyped::Place as _;
 
-/// Adds the paths of a resource and its subresources.
+/// Adds the URLs and operations of a resource and of its subresources to `paths`.
 pub(super) fn add_resource_paths(
     paths: &mut Map<String, Value>,
     resource: &Resource,
@@ -112,7 +112,8 @@ struct OperationWriter<'a> {
 }
 
 impl OperationWriter<'_> {
-    /// Adds a path with the parameters in its URL.
+    /// Adds a URL and its operations to `paths`, with the parameters that all these operations
+    /// share. Does nothing if there are no operations.
     fn insert_path(
         &self,
         paths: &mut Map<String, Value>,
@@ -145,7 +146,7 @@ impl OperationWriter<'_> {
     }
 
     fn subresource_operations(&self, sub: &Subresource) -> Map<String, Value> {
-        // A subresource without a kind is a streaming connection.
+        // A subresource whose kind has no schema, such as `exec`, is a streaming connection.
         let resource = self.resource;
         let has_kind_of_resource =
             (sub.group, sub.version, sub.kind) == (resource.group, resource.version, resource.kind);
@@ -191,7 +192,8 @@ impl OperationWriter<'_> {
         operations
     }
 
-    /// One operation. Without a schema name its response is text.
+    /// Builds the description of one operation. `body` and `response` are names of schemas. If
+    /// `response` is empty, the operation responds with plain text.
     fn build_operation(
         &self,
         verb: &str,
@@ -220,7 +222,8 @@ impl OperationWriter<'_> {
             "x-kubernetes-group-version-kind": {"group": group, "version": version, "kind": kind},
         });
         let response_types = ["application/json", "application/yaml"];
-        // kubectl sends a strategic merge patch wherever one is listed, and custom kinds refuse it.
+        // Custom kinds reject strategic merge patches. Do not list that patch type for them,
+        // because kubectl uses it whenever it is listed.
         let mut patch_types = PATCH_TYPES.to_vec();
         if resource.behaviour.custom().is_some() {
             patch_types.retain(|name| !name.contains("strategic"));
@@ -262,7 +265,7 @@ impl OperationWriter<'_> {
                         &["requestBody"],
                         json!({"content": self.content_by_media_type(types, self.dialect.schema_reference(body))}),
                     );
-                    // As upstream, only required bodies have this field.
+                    // As in Kubernetes, the field `required` is present only if it is true.
                     if body != DELETE_OPTIONS {
                         operation.put(&["requestBody", "required"], true);
                     }
@@ -326,7 +329,7 @@ impl OperationWriter<'_> {
         }
     }
 
-    /// The operation's id, such as `readAppsV1NamespacedDeploymentStatus`.
+    /// Returns the `operationId` of an operation, such as `readAppsV1NamespacedDeploymentStatus`.
     fn operation_id(&self, verb: &str, sub: Option<&Subresource>) -> String {
         let resource = self.resource;
         let in_all_namespaces = verb == "listForAllNamespaces";
@@ -447,7 +450,8 @@ fn group_version_tag(resource: &Resource) -> String {
     format!("{group}_{}", resource.version)
 }
 
-/// `RbacAuthorization` of `rbac.authorization.k8s.io`.
+/// Converts an API group to the form in operation IDs. For example, `rbac.authorization.k8s.io`
+/// becomes `RbacAuthorization`.
 fn camel_case_group(group: &str) -> String {
     let group = group.strip_suffix(".k8s.io").unwrap_or(group);
     if group.is_empty() { "Core".to_owned() } else { group.split('.').map(capitalize).collect() }

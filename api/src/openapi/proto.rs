@@ -1,8 +1,7 @@
-//! Protobuf encoding of a version 2 document.
+//! Encodes the OpenAPI v2 document as protobuf, which kubectl prefers to JSON.
 //!
-//! kubectl prefers it to JSON. The messages have the field numbers of the public
-//! definition of `openapi.v2.Document`, but only the fields that our documents
-//! use.
+//! The structs below have the names and field numbers of the public protobuf definition of
+//! `openapi.v2.Document`. They contain only the fields that Skiff's documents use.
 
 use prost::{Message, Oneof};
 use serde_json::{Map, Value};
@@ -11,7 +10,7 @@ pub(super) fn is_v2_document(bytes: &[u8]) -> bool {
     Document::decode(bytes).is_ok_and(|document| document.swagger == "2.0")
 }
 
-/// Encodes a version 2 document.
+/// Encodes an OpenAPI v2 document, which is given as JSON, as protobuf.
 pub(super) fn encode_v2_document(document: &Value) -> Vec<u8> {
     Document {
         swagger: string_or_empty(&document["swagger"]),
@@ -378,8 +377,8 @@ impl Parameter {
     }
 }
 
-/// Extension fields, which begin with `x-`. Their values are encoded as YAML, a
-/// superset of JSON.
+/// Converts the vendor extensions of an object, which are the fields that begin with `x-`. Their
+/// values must be YAML. They are written as JSON, because JSON is also valid YAML.
 fn vendor_extensions(object: &Value) -> Vec<NamedAny> {
     let extensions =
         object.as_object().into_iter().flatten().filter(|(name, _)| name.starts_with("x-"));

@@ -1,5 +1,8 @@
-//! Schemas of a document: those of `k8s-openapi`, extended by the kind of each
-//! schema and the merge strategies of lists and maps, as in upstream's documents.
+//! Generates the schemas of an OpenAPI document.
+//!
+//! The schemas of built-in kinds come from the crate `k8s-openapi`. As in Kubernetes' documents,
+//! they are extended with the group, version and kind of each schema, and with the merge strategies
+//! of lists and maps.
 
 use std::collections::BTreeMap;
 
@@ -16,11 +19,12 @@ pub(super) const PATCH: &str = "io.k8s.apimachinery.pkg.apis.meta.v1.Patch";
 pub(super) const DELETE_OPTIONS: &str = "io.k8s.apimachinery.pkg.apis.meta.v1.DeleteOptions";
 pub(super) const STATUS: &str = "io.k8s.apimachinery.pkg.apis.meta.v1.Status";
 
-/// Greatest size in bytes of the definitions whose schemas are in the version 2
-/// document. It has all kinds at once, and takes many times the memory of its text.
+/// Maximum total size, in bytes, of the CRDs whose schemas are included in the OpenAPI v2 document.
+/// That document contains all kinds, and generating it needs many times more memory than its text.
 const MAX_CRD_BYTES_IN_V2: usize = 16 << 20;
 
-/// The schemas of these resources, their lists, and all referenced types.
+/// Returns the schemas of the given resources, of their lists, and of all types to which they
+/// refer.
 pub(super) fn build_schemas<'a>(
     resources: impl Iterator<Item = &'a Resource>,
     dialect: OpenApiVersion,
@@ -28,7 +32,7 @@ pub(super) fn build_schemas<'a>(
     let mut schemas = common_schemas();
     let mut kinds: BTreeMap<String, Vec<Value>> = BTreeMap::new();
     let mut groups: Vec<(&str, &str)> = Vec::new();
-    // Types of removed versions with their current names.
+    // Maps the name of each type of a removed API version to the name of the current type.
     let mut current_names: BTreeMap<String, String> = BTreeMap::new();
     let mut custom_bytes = 0;
     for resource in resources {
@@ -52,7 +56,9 @@ pub(super) fn build_schemas<'a>(
                 &mut schema,
                 &mut definitions,
             ));
-            // The core group comes first. Dropped kinds bring only outlines of its types.
+            // Keep the first definition of each type. The core group comes first and has the
+            // complete definitions, while kinds that Kubernetes has dropped bring only simplified
+            // copies.
             for (name, definition) in definitions {
                 schemas.entry(name).or_insert(definition);
             }
@@ -101,7 +107,8 @@ pub(super) fn build_schemas<'a>(
     schemas
 }
 
-/// The name of a resource's schema. A removed version keeps its own name.
+/// Returns the name of a resource's schema in the document. A removed API version has its own
+/// schema name, which differs from that of the current version.
 pub(super) fn schema_name_of(resource: &Resource) -> String {
     match (resource.behaviour.shape(), resource.legacy) {
         (None, None) => {
@@ -116,8 +123,8 @@ pub(super) fn schema_name_of(resource: &Resource) -> String {
     }
 }
 
-/// The name of the schema of a subresource's kind, if it has one. Options of
-/// streams are query parameters.
+/// Returns the schema name for the kind of a subresource. Returns `None` if the kind has no schema,
+/// as for the options of streaming subresources, which are sent as query parameters.
 pub(super) fn schema_name_of_kind(group: &str, version: &str, kind: &str) -> Option<String> {
     if let Some(resource) = crate::catalogue::find_kind(group, version, kind) {
         return Some(schema_name_of(resource));
@@ -125,7 +132,8 @@ pub(super) fn schema_name_of_kind(group: &str, version: &str, kind: &str) -> Opt
     Struct::of_kind(group, version, kind).map(Struct::full_name)
 }
 
-/// Schemas in every document: the kinds of subresources, deletions and errors.
+/// Returns the schemas that every document contains: the kinds of subresources, and the types for
+/// patches, deletions and errors.
 fn common_schemas() -> Map<String, Value> {
     skiff_codec::schemas::definitions([
         DELETE_OPTIONS,
@@ -135,7 +143,7 @@ fn common_schemas() -> Map<String, Value> {
         "io.k8s.api.autoscaling.v1.Scale",
         "io.k8s.api.policy.v1.Eviction",
         "io.k8s.api.authentication.v1.TokenRequest",
-        // The port of an old ingress.
+        // The `servicePort` of an Ingress in a removed API version has this type.
         "io.k8s.apimachinery.pkg.util.intstr.IntOrString",
     ])
 }
@@ -165,8 +173,8 @@ fn group_version_kind(group: &str, version: &str, kind: &str) -> Value {
     json!({"group": group, "version": version, "kind": kind})
 }
 
-/// Turns a generated schema into one of the document. `name` is the current
-/// type, which has the merge strategies.
+/// Adapts a generated schema to the form that the OpenAPI document needs. `name` is the name of the
+/// type in the current API version, from which the merge strategies are taken.
 fn adapt_schema_for_document(name: &str, schema: &mut Value, dialect: OpenApiVersion) {
     if let Some(mut replacement) = schema_override(name, dialect) {
         replacement.put(&["description"], schema["description"].clone());
@@ -180,7 +188,7 @@ fn adapt_schema_for_document(name: &str, schema: &mut Value, dialect: OpenApiVer
     let is_kind =
         map.get("properties").is_some_and(|properties| properties.get("apiVersion").is_some());
     if is_kind && let Some(Value::Array(required)) = map.get_mut("required") {
-        // Metadata is required in the types, but optional in a request body.
+        // `k8s-openapi` marks `metadata` as required, but a request body may omit it.
         required.retain(|field| field != "metadata");
         if required.is_empty() {
             map.remove("required");
@@ -208,7 +216,8 @@ fn adapt_schema_for_document(name: &str, schema: &mut Value, dialect: OpenApiVer
     }
 }
 
-/// The required fields of types for which `k8s-openapi` differs from upstream's document.
+/// Returns the correct list of required fields for a type whose list in `k8s-openapi` differs from
+/// Kubernetes' document. Returns `None` for all other types.
 fn required_fields_override(name: &str) -> Option<&'static [&'static str]> {
     Some(match name.strip_prefix("io.k8s.api.")? {
         "core.v1.ConfigMapEnvSource"
@@ -224,10 +233,11 @@ fn required_fields_override(name: &str) -> Option<&'static [&'static str]> {
     })
 }
 
-/// Types with more than one JSON representation.
+/// Returns a replacement schema for a type that has several JSON representations, such as
+/// `Quantity`. Returns `None` for all other types.
 fn schema_override(name: &str, dialect: OpenApiVersion) -> Option<Value> {
     if let Some(name) = name.strip_prefix("io.k8s.apiextensions-apiserver.pkg.apis.") {
-        // Without a type they take any value.
+        // These types accept any JSON value, so their schema must not specify a type.
         return (name.ends_with(".JSON") || name.contains(".JSONSchemaPropsOr")).then(|| json!({}));
     }
     let v3 = dialect == OpenApiVersion::V3;
@@ -256,7 +266,8 @@ fn rewrite_references(schema: &mut Value, dialect: OpenApiVersion) {
             if let Some(reference) = name.map(|name| dialect.schema_reference(name)) {
                 map.remove("$ref");
                 match (dialect, reference) {
-                    // Version 3 allows nothing beside a reference.
+                    // OpenAPI v3 allows no other fields next to a `$ref`, so wrap the reference in
+                    // `allOf`.
                     (OpenApiVersion::V3, reference) if !map.is_empty() => {
                         map.insert("allOf".into(), json!([reference]));
                     }
@@ -270,7 +281,8 @@ fn rewrite_references(schema: &mut Value, dialect: OpenApiVersion) {
     }
 }
 
-/// The merge strategy of a field as upstream's extension fields.
+/// Returns the `x-kubernetes-*` extensions that describe how a field is merged, such as
+/// `x-kubernetes-patch-strategy`.
 fn merge_strategy_extensions(field: &Field) -> Map<String, Value> {
     let mut extensions = Map::new();
     let mut put =

@@ -1,4 +1,4 @@
-//! Checks the parts of the documents that kubectl depends on.
+//! Tests the parts of the OpenAPI documents on which kubectl depends.
 
 use std::collections::HashSet;
 
@@ -7,7 +7,7 @@ use serde_json::Value;
 use super::*;
 use crate::catalogue;
 
-/// Collects the targets of all references below a value.
+/// Collects the target of each `$ref` in a JSON value.
 fn collect_references<'a>(value: &'a Value, targets: &mut HashSet<&'a str>) {
     match value {
         Value::Array(items) => items.iter().for_each(|item| collect_references(item, targets)),
@@ -33,7 +33,7 @@ fn index_names_every_group_version() {
         v3_hash(Catalogue::built_in(), "apps", "v1"),
         v3_hash(Catalogue::built_in(), "batch", "v1")
     );
-    // Each additional kind changes the hash of the whole list.
+    // Leaving out any one kind must change the hash of the document.
     let all: Vec<_> = catalogue::all().collect();
     assert_eq!(hash_document_inputs(all.iter().copied()), hash_of_all(Catalogue::built_in()));
     for without in 0..all.len() {
@@ -153,7 +153,7 @@ fn the_protobuf_form_is_not_empty() {
     assert!(v2_protobuf(Catalogue::built_in()).len() > 500_000);
 }
 
-/// The schema of a kind's field `spec`.
+/// Returns the schema of the field `spec` of the kind whose schema is called `name`.
 fn spec_schema_of<'a>(definitions: &'a Value, name: &str) -> &'a Value {
     let reference = definitions[name]["properties"]["spec"]["$ref"].as_str().unwrap();
     &definitions[reference.strip_prefix("#/definitions/").unwrap()]

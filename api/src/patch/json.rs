@@ -1,33 +1,35 @@
-//! JSON patch (RFC 6902) as Kubernetes applies it, within limits.
+//! Applies a JSON patch (RFC 6902) in the same way as Kubernetes, with limits on size and work.
 //!
-//! Scripts and webhooks rely on the places where Kubernetes departs from the RFC:
+//! Kubernetes differs from the RFC in these points, and scripts and webhooks rely on them:
 //!
-//! - A missing member of an object reads as `null`, so `replace`, `test` and `copy` take it.
+//! - A missing member of an object counts as `null`, so `replace`, `test` and `copy` accept it.
 //! - A negative index counts from the end of its list.
 //! - A missing `value` is `null`, and the text before a path's first slash is ignored.
-//! - Only `replace` and `test` take the empty path.
+//! - Only `replace` and `test` accept the empty path.
 
 use serde_json::Value;
 use skiff_json::size;
 
 use super::PatchError;
 
-/// Operations per patch, upstream's limit.
+/// Maximum number of operations in one JSON patch. Kubernetes has the same limit.
 pub const MAX_OPERATIONS: usize = 10_000;
-/// Bytes that all `copy` operations of a patch may copy. Each can double the document.
+/// Maximum number of bytes that all `copy` operations of a patch may copy together. Without a
+/// limit, each `copy` could double the size of the document.
 const MAX_COPIED_BYTES: usize = 3 << 20;
-/// Size to which copies may grow a document. Like the depth, it holds across all patches that
-/// webhooks and policies add to one request.
+/// Maximum size, in bytes, to which `copy` operations may grow a document. This limit is measured
+/// on the document, so it also covers all patches that webhooks and policies add to one request.
 const MAX_GROWN_BYTES: usize = 2 * MAX_COPIED_BYTES;
-/// Values that all operations of a patch may visit or shift: moves measure the
-/// moved value, and insertions shift the rest of a list.
+/// Maximum number of values that all operations of a patch may visit or shift together. A `move`
+/// visits everything in the moved value, and inserting or removing a list item shifts the later
+/// items.
 const MAX_TOUCHED_VALUES: usize = 2_000_000;
-/// Nesting depth of the patched document. Twice the limit of the JSON parser,
-/// and far below the depth at which recursion overflows the stack.
+/// Maximum nesting depth of the patched document. This is twice the limit of the JSON parser, and
+/// far below the depth at which recursion overflows the stack.
 const MAX_DEPTH: usize = 256;
 
-/// Applies a JSON patch. On an error the object is left half patched and must
-/// be dropped.
+/// Applies a JSON patch to an object. After an error, the object may be partly patched, so the
+/// caller must discard it.
 pub fn apply_json(object: &mut Value, patch: &Value) -> Result<(), PatchError> {
     let mut document = PatchedDocument { root: object, copy_bytes_left: None, touched_values: 0 };
     for (index, operation) in operations(patch)?.iter().enumerate() {
@@ -40,7 +42,8 @@ pub fn apply_json(object: &mut Value, patch: &Value) -> Result<(), PatchError> {
     Ok(())
 }
 
-/// The operations of a JSON patch, if their number and types are right.
+/// Returns the list of operations in a JSON patch. Fails if there are too many operations, or if
+/// the patch or an operation has the wrong JSON type.
 pub fn operations(patch: &Value) -> Result<&[Value], PatchError> {
     let is_text = |value: &Value| value.is_string() || value.is_null();
     let is_operation = |item: &Value| {
@@ -60,19 +63,20 @@ pub fn operations(patch: &Value) -> Result<&[Value], PatchError> {
     }
 }
 
-/// Variant and cause of an operation's error.
+/// The failure of one patch operation: the `PatchError` variant to create, and the reason as text.
 struct OperationFailure(fn(String) -> PatchError, String);
 
 fn unprocessable_failure(why: impl Into<String>) -> OperationFailure {
     OperationFailure(PatchError::Unprocessable, why.into())
 }
 
-/// The patched document, and the cost of the operations so far.
+/// The document that is being patched, together with the cost of the operations so far.
 struct PatchedDocument<'a> {
     root: &'a mut Value,
-    /// Bytes left to copy, measured at the first copy.
+    /// The number of bytes that `copy` operations may still copy. It is `None` until the first
+    /// `copy`.
     copy_bytes_left: Option<usize>,
-    /// Values visited or shifted.
+    /// The number of values that the operations have visited or shifted so far.
     touched_values: usize,
 }
 
@@ -187,13 +191,14 @@ impl PatchedDocument<'_> {
     }
 }
 
-/// A value that holds others.
+/// The JSON object or list that directly contains the value to which a path points.
 enum ParentContainer<'a> {
     Object(&'a mut crate::Object),
     List(&'a mut Vec<Value>),
 }
 
-/// The object or list in which a path ends, and the path's last key.
+/// Follows a path up to its last segment. Returns the object or list that was reached, and the last
+/// segment, which is a key or an index.
 fn find_parent<'a>(
     mut value: &'a mut Value,
     path: &str,
@@ -224,7 +229,8 @@ fn find_parent<'a>(
     }
 }
 
-/// Reads an index below `length`.
+/// Parses a path segment as a list index, which must be less than `length`. A negative index counts
+/// from the end.
 fn parse_list_index(key: &str, length: usize) -> Result<usize, OperationFailure> {
     let index: isize =
         key.parse().map_err(|_| unprocessable_failure(format!("{key:?} is no index of a list")))?;

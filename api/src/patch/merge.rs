@@ -1,9 +1,9 @@
-//! JSON merge patch (RFC 7386).
+//! Applies and creates JSON merge patches (RFC 7386).
 
 use serde_json::{Map, Value};
 
-/// Applies a merge patch: objects are merged, `null` removes, everything else
-/// replaces.
+/// Applies a JSON merge patch. Objects are merged field by field, a `null` removes a field, and any
+/// other value replaces the old value.
 pub fn apply_merge(object: &mut Value, patch: &Value) {
     match (object, patch) {
         (Value::Object(object), Value::Object(patch)) => {
@@ -18,7 +18,8 @@ pub fn apply_merge(object: &mut Value, patch: &Value) {
     }
 }
 
-/// Unlike the RFC, Kubernetes also drops the `null` fields of objects in lists.
+/// Returns a copy of a value without the fields that are `null`. Unlike the RFC, Kubernetes also
+/// removes these fields from objects inside lists.
 fn without_nulls(value: &Value) -> Value {
     match value {
         Value::Object(map) => {
@@ -31,8 +32,8 @@ fn without_nulls(value: &Value) -> Value {
     }
 }
 
-/// The merge patch that turns `from` into `to`; an empty object when they are
-/// equal.
+/// Creates the merge patch that turns `from` into `to`. The patch is an empty object if the two
+/// objects are equal.
 pub fn create_merge(from: &Value, to: &Value) -> Value {
     let Value::Object(from) = from else { return to.clone() };
     let Value::Object(to) = to else { return to.clone() };
@@ -88,7 +89,8 @@ mod tests {
         assert_eq!(object, json!({"a": [null, {}]}));
     }
 
-    /// Objects without `null`, which a merge patch cannot express.
+    /// Generates random objects. They contain no `null`, because a merge patch cannot set a field
+    /// to `null`.
     pub(in crate::patch) fn any_object() -> impl Strategy<Value = Value> {
         let leaf = prop_oneof![
             any::<bool>().prop_map(Value::from),

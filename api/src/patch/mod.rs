@@ -1,8 +1,8 @@
-//! JSON patch, merge patch, strategic merge patch, and the three-way diff
-//! behind `apply`.
+//! Applies and creates patches: JSON patch, merge patch and strategic merge patch. It also contains
+//! the three-way diff from which client-side `apply` computes its patch.
 //!
-//! Time and memory are bounded by the size of the input, since clients are not
-//! trusted.
+//! Clients are not trusted, so the time and memory that a patch needs are bounded by the size of
+//! the input.
 
 mod json;
 mod merge;
@@ -15,32 +15,34 @@ pub use merge::{apply_merge, create_merge};
 pub use strategic::apply_strategic;
 pub use three_way::three_way;
 
-/// Errors from applying a patch. Each variant has an HTTP status of its own,
-/// which the caller answers with.
+/// An error from applying a patch. The variant decides the HTTP status code with which the caller
+/// responds.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PatchError {
-    /// The patch is malformed: 400.
+    /// The patch is malformed (HTTP status 400).
     #[error("{0}")]
     Malformed(String),
-    /// The patch does not fit the object: 422.
+    /// The patch is well-formed, but cannot be applied to this object (HTTP status 422).
     #[error("{0}")]
     Unprocessable(String),
-    /// A `test` operation of the patch failed: 422.
+    /// A `test` operation of a JSON patch failed (HTTP status 422).
     #[error("{0}")]
     TestFailed(String),
-    /// The patch exceeds a limit: 413.
+    /// The patch exceeds a limit on size or work (HTTP status 413).
     #[error("{0}")]
     TooLarge(String),
 }
 
-/// Directives of strategic merge patches.
+/// The special keys, called directives, that control how a strategic merge patch is applied.
 mod directive {
-    /// `merge`, `replace` or `delete` the object or list item it stands in.
+    /// The directive that says whether to `merge`, `replace` or `delete` the object or list item
+    /// that contains it.
     pub(super) const PATCH: &str = "$patch";
-    /// The keys of the object to keep.
+    /// The directive that lists the keys that an object keeps. All other keys are removed.
     pub(super) const RETAIN_KEYS: &str = "$retainKeys";
-    /// `$setElementOrder/LIST`: the order of a list's items.
+    /// The prefix of the directive `$setElementOrder/LIST`, which sets the order of a list's items.
     pub(super) const SET_ELEMENT_ORDER: &str = "$setElementOrder/";
-    /// `$deleteFromPrimitiveList/LIST`: values to remove from a list.
+    /// The prefix of the directive `$deleteFromPrimitiveList/LIST`, which removes values from a
+    /// list.
     pub(super) const DELETE_FROM_LIST: &str = "$deleteFromPrimitiveList/";
 }

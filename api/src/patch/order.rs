@@ -1,15 +1,15 @@
-//! Order of a merged list.
+//! Sorts the items of a list after a strategic merge patch has been merged into it.
 //!
-//! A patch orders the items that it lists; the object may have others. Both
-//! orders are kept, and the object's old order decides how the two interleave,
-//! as far as possible.
+//! A patch sets the order of the items that it lists. The object may have other items, which keep
+//! their old order. As far as possible, the old order also decides how the two groups of items are
+//! interleaved.
 
 use std::collections::HashMap;
 
 use serde_json::Value;
 
-/// Identity of a list item: the value under the merge key, or the item itself
-/// in a list of plain values.
+/// Returns the text that identifies a list item: the value of its merge key, or the whole item if
+/// the list has no merge key.
 pub(super) fn item_identity(item: &Value, key: Option<&str>) -> String {
     match key {
         Some(key) => item.get(key).unwrap_or(&Value::Null).to_string(),
@@ -17,9 +17,9 @@ pub(super) fn item_identity(item: &Value, key: Option<&str>) -> String {
     }
 }
 
-/// Puts `merged` into order: items in `wanted` follow its order, the others
-/// follow `old`; each of the others stands before the first wanted item that
-/// it preceded in `old`.
+/// Sorts a merged list. The items that are in `wanted` get the order of `wanted`. All other items
+/// keep their order from `old`, which lists the identities before the patch. Each of these other
+/// items is placed before the first wanted item that it preceded in `old`.
 pub(super) fn sort_merged_items(
     merged: Vec<Value>,
     wanted: &[Value],
@@ -45,8 +45,8 @@ pub(super) fn sort_merged_items(
     let mut arranged = Vec::with_capacity(wanted_items.len() + other_items.len());
     let mut other_items = other_items.into_iter().peekable();
     for (_, old_position, item) in wanted_items {
-        // An item without a place in the old list does not constrain the items
-        // before it.
+        // First add the other items that preceded this item in the old list. A new item has no old
+        // position, so nothing has to be added before it.
         while let Some((_, Some(other_position), _)) = other_items.peek()
             && old_position.is_some_and(|position| *other_position < position)
             && let Some((.., other)) = other_items.next()
@@ -59,7 +59,7 @@ pub(super) fn sort_merged_items(
     arranged
 }
 
-/// The first position of each item.
+/// Maps each identity to the position at which it first occurs.
 fn first_positions(ids: impl Iterator<Item = String>) -> HashMap<String, usize> {
     let mut ranks = HashMap::new();
     for (rank, id) in ids.enumerate() {

@@ -1,10 +1,9 @@
-//! Three-way diff: computes the patch that `apply` sends from the last applied
-//! manifest (`original`), the new one (`modified`) and the live object
-//! (`current`).
+//! The three-way diff, which computes the patch that client-side `apply` sends.
 //!
-//! Fields that differ from the new manifest are set. Fields that only the last
-//! manifest has are removed. All other fields of the object belong to other
-//! clients and stay.
+//! It compares the last applied manifest (`original`), the new manifest (`modified`) and the live
+//! object (`current`). The patch sets each field whose live value differs from the new manifest. It
+//! removes each field that is in the last manifest but not in the new manifest. All other fields of
+//! the object belong to other clients, so they are kept.
 
 use std::collections::{HashMap, HashSet};
 
@@ -14,8 +13,9 @@ use super::directive;
 use super::order::item_identity;
 use crate::shape::{Field, Merge, Shape, Struct};
 
-/// Computes the patch; an empty object if nothing changes. With a type it is a
-/// strategic merge patch, without one a merge patch.
+/// Computes the patch that applies the manifest `modified` to the object `current`. The patch is an
+/// empty object if nothing changes. It is a strategic merge patch if the object's `shape` is known,
+/// and otherwise a JSON merge patch.
 pub fn three_way(
     original: &Value,
     modified: &Value,
@@ -32,7 +32,8 @@ pub fn three_way(
 
 type Object = Map<String, Value>;
 
-/// In a merge patch a blank field deletes once, as with kubectl. Later it belongs to others.
+/// Removes the fields that are `null` in both manifests. As in kubectl, a `null` in a merge patch
+/// deletes its field only on the first apply. After that, other clients may set the field.
 fn drop_repeated_nulls(original: &mut Object, modified: &mut Object) {
     original.retain(|key, before| match (before, modified.get_mut(key)) {
         (Value::Null, Some(Value::Null)) => {
@@ -67,7 +68,8 @@ fn diff_map(original: &Object, modified: &Object, current: &Object, shape: Shape
     patch
 }
 
-/// Adds the changes of one field to the patch of its object.
+/// Compares one field, and adds its changes to `patch`, which is the patch for the enclosing
+/// object.
 fn diff_field(
     patch: &mut Object,
     key: &str,
@@ -77,7 +79,8 @@ fn diff_field(
 ) {
     let empty = Object::new();
     match (modified, current) {
-        // A stored null is a value, which a null in the patch would remove.
+        // If the field is missing or `null` on both sides, add nothing. A `null` in the patch would
+        // delete a `null` that is stored as a value.
         (Some(Value::Null) | None, Some(Value::Null) | None) => {}
         (Some(Value::Null) | None, Some(_)) => _ = patch.insert(key.to_owned(), Value::Null),
         (Some(Value::Object(modified)), Some(Value::Object(current)))
@@ -118,7 +121,8 @@ fn diff_field(
     }
 }
 
-/// A list of plain values that is merged.
+/// Adds the changes in a list of scalar values, such as `finalizers`, to `patch`. Such a list is
+/// merged like a set.
 fn diff_scalar_list(
     patch: &mut Object,
     key: &str,
@@ -143,7 +147,8 @@ fn diff_scalar_list(
     }
 }
 
-/// A list of objects that is merged by key.
+/// Describes a list of objects that a strategic merge patch merges by a key, such as the `name` of
+/// containers.
 struct MergeKeyList<'a> {
     name: &'a str,
     merge_key: &'static str,
@@ -208,9 +213,11 @@ impl MergeKeyList<'_> {
         }
     }
 
-    /// A service may have port 53 twice, for TCP and for UDP, but is merged by
-    /// port alone. A patch by key could not tell them apart, so the list is
-    /// replaced when anything in it differs. Items of other clients keep their places.
+    /// Computes the patch for a list in which several items have the same merge key. For example, a
+    /// Service may have port 53 for both TCP and UDP, but its ports are merged by number alone.
+    ///
+    /// A patch by key could not tell these items apart, so the whole list is replaced if anything
+    /// in it differs. Items that other clients have added keep their positions.
     fn diff_list_with_duplicate_keys(
         &self,
         patch: &mut Object,
@@ -241,7 +248,8 @@ impl MergeKeyList<'_> {
         }
     }
 
-    /// The patch of one item, with its merge key; `None` if nothing changes.
+    /// Returns the patch for one list item, including the item's merge key. Returns `None` if the
+    /// item does not change.
     fn diff_item(
         &self,
         original: Option<&Value>,
@@ -274,7 +282,8 @@ impl MergeKeyList<'_> {
     }
 }
 
-/// The keys that an object keeps: those with a value in the manifest.
+/// Returns the list for the directive `$retainKeys`: all keys of the manifest's object whose value
+/// is not `null`.
 fn keys_to_retain(map: &Object) -> Value {
     map.iter()
         .filter(|(_, value)| !value.is_null())
@@ -417,7 +426,7 @@ mod tests {
         assert_eq!(patch["spec"]["ports"][3], of_others);
     }
 
-    /// Manifests over the fields where merging is subtle.
+    /// Generates random Deployment manifests that vary the fields whose merging is complicated.
     fn any_manifest() -> impl Strategy<Value = Value> {
         let env = prop::collection::btree_map("[a-c]", "[x-z]", 0..3).prop_map(|env| {
             env.into_iter()
@@ -470,7 +479,7 @@ mod tests {
         )
     }
 
-    /// Whether `object` has everything that `manifest` says.
+    /// Whether `object` contains every field and value that `manifest` specifies.
     fn contains_manifest(object: &Value, manifest: &Value, shape: Shape) -> bool {
         match (object, manifest) {
             (Value::Object(object), Value::Object(manifest)) => {
@@ -499,7 +508,8 @@ mod tests {
         }
     }
 
-    /// Free-form objects with nulls at every depth, as in a chart's values.
+    /// Generates objects without a schema that have `null` at every depth, like the values of a
+    /// Helm chart.
     fn any_untyped_value() -> impl Strategy<Value = Value> {
         let leaf = prop::option::of(0..3).prop_map(|number| json!(number));
         leaf.prop_recursive(3, 16, 3, |inner| {
@@ -529,7 +539,7 @@ mod tests {
                 let named = |object: &Value| object["spec"]["template"]["spec"]["containers"].as_array().unwrap().iter().any(|c| c["name"] == container["name"]);
                 prop_assert_eq!(named(&patched), named(&modified));
             }
-            // Labels that neither manifest has stay.
+            // Labels that are in neither manifest are kept.
             for (label, value) in current["metadata"]["labels"].as_object().unwrap() {
                 if original["metadata"]["labels"].get(label).is_none() && modified["metadata"]["labels"].get(label).is_none() {
                     prop_assert_eq!(&patched["metadata"]["labels"][label], value);

@@ -1,7 +1,8 @@
-//! Questions that controllers, the scheduler and the agent ask about a Pod.
+//! Helper functions that read properties of a Pod, such as its phase, readiness and resource
+//! requests. The controllers, the scheduler and the agent use them.
 //!
-//! Pure, over the typed object. [`crate::quota`] and [`crate::table`] read JSON
-//! instead, for speed.
+//! These functions are pure, and take the typed `Pod`. [`crate::quota`] and [`crate::table`] read
+//! pods as JSON instead, because that is faster.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -19,44 +20,47 @@ use crate::quantity::Quantity as Amount;
 pub use crate::kinds::core::pod::defaults::same_spec;
 pub use crate::kinds::core::pod::resources::qos_class;
 
-/// Smallest priority of the pods that the cluster itself depends on.
+/// The lowest priority of a system-critical pod, which is a pod that the cluster itself depends on.
 pub const SYSTEM_CRITICAL: i32 = 2_000_000_000;
-/// Annotation with the source of a pod: `file` for a static pod.
+/// The annotation that records where a pod comes from. Its value is `file` for a static pod.
 pub const CONFIG_SOURCE: &str = "kubernetes.io/config.source";
-/// Annotation of a mirror pod: the UID of its static pod.
+/// The annotation that identifies a mirror pod. Its value is the UID of the static pod.
 pub const CONFIG_MIRROR: &str = "kubernetes.io/config.mirror";
-/// Annotation of a new Node with the CIDRs that its pods already use. It gets them if
-/// they are free parts of the cluster CIDR.
+/// The annotation with which a new Node requests the CIDRs that its pods already use. The Node gets
+/// those CIDRs if they lie within the cluster CIDR and are still free.
 pub const PREFERRED_POD_CIDRS: &str = "skiff.dev/preferred-pod-cidrs";
 
 static EMPTY_SPEC: LazyLock<PodSpec> = LazyLock::new(PodSpec::default);
 
-/// The pod's spec. Every pod from the API has one.
+/// Returns the pod's spec, or an empty spec if it is missing. Every pod that comes from the API
+/// server has a spec.
 pub fn spec(pod: &Pod) -> &PodSpec {
     pod.spec.as_ref().unwrap_or(&EMPTY_SPEC)
 }
 
-/// The pod's UID, empty for one that no API server has seen.
+/// Returns the pod's UID, or an empty string if no UID has been assigned yet.
 pub fn uid(pod: &Pod) -> &str {
     pod.metadata.uid.as_deref().unwrap_or_default()
 }
 
-/// The node that the pod is bound to, empty before scheduling.
+/// Returns the name of the node that the pod is bound to, or an empty string if the pod is not
+/// scheduled yet.
 pub fn node_name(pod: &Pod) -> &str {
     spec(pod).node_name.as_deref().unwrap_or_default()
 }
 
-/// The pod's phase, `Pending` until its node reports one.
+/// Returns the pod's phase, or `Pending` if no phase has been reported yet.
 pub fn phase(pod: &Pod) -> &str {
     pod.status.as_ref().and_then(|status| status.phase.as_deref()).unwrap_or("Pending")
 }
 
-/// Whether a phase is final: all containers ended and none restarts.
+/// Whether `phase` is `Succeeded` or `Failed`. In these phases, all containers have terminated and
+/// will not restart.
 pub fn is_terminal_phase(phase: &str) -> bool {
     matches!(phase, "Succeeded" | "Failed")
 }
 
-/// Whether all containers ended and none restarts.
+/// Whether all of the pod's containers have terminated and will not restart.
 pub fn is_terminal(pod: &Pod) -> bool {
     is_terminal_phase(phase(pod))
 }
@@ -66,22 +70,23 @@ pub fn is_deleting(pod: &Pod) -> bool {
     pod.metadata.deletion_timestamp.is_some()
 }
 
-/// The pod's condition of this type.
+/// Returns the pod's condition of the given type, such as `Ready`, if the pod has that condition.
 pub fn condition<'a>(pod: &'a Pod, type_: &str) -> Option<&'a PodCondition> {
     conditions::find(pod.status.as_ref()?.conditions.as_ref()?, type_)
 }
 
-/// Whether the pod's readiness probes and gates pass.
+/// Whether the pod's `Ready` condition is `True`, which means that its readiness probes and
+/// readiness gates pass.
 pub fn is_ready(pod: &Pod) -> bool {
     condition(pod, "Ready").is_some_and(|ready| ready.status == "True")
 }
 
-/// Whether an init container is a sidecar, which runs beside the main ones.
+/// Whether an init container is a sidecar, which keeps running beside the main containers.
 pub fn is_sidecar(container: &Container) -> bool {
     container.restart_policy.as_deref() == Some("Always")
 }
 
-/// Init, main and ephemeral containers of the pod.
+/// Returns the pod's init, main and ephemeral containers, in that order.
 pub fn all_containers(pod: &Pod) -> Vec<Cow<'_, Container>> {
     let spec = spec(pod);
     let init_and_main =
@@ -92,12 +97,13 @@ pub fn all_containers(pod: &Pod) -> Vec<Cow<'_, Container>> {
         .collect()
 }
 
-/// The container of this name, of any sort.
+/// Returns the pod's init, main or ephemeral container with the given name.
 pub fn container_named<'a>(pod: &'a Pod, name: &str) -> Option<Cow<'a, Container>> {
     all_containers(pod).into_iter().find(|container| container.name == name)
 }
 
-/// An ephemeral container as a common one, which is how it runs.
+/// Converts an ephemeral container to a regular `Container`, because both types are run in the same
+/// way.
 pub fn ephemeral_as_container(ephemeral: &EphemeralContainer) -> Container {
     let ephemeral = ephemeral.clone();
     Container {
@@ -129,15 +135,17 @@ pub fn ephemeral_as_container(ephemeral: &EphemeralContainer) -> Container {
     }
 }
 
-/// Whether the pod comes from a manifest on its node. No pod of the API does, whatever
-/// its annotations say: the server chooses its UID, and only such UIDs have dashes.
+/// Whether the pod is a static pod, which comes from a manifest file on its node.
+///
+/// A pod from the API server cannot pretend to be static by setting annotations. The API server
+/// generates that pod's UID, and only such generated UIDs contain dashes.
 pub fn is_static(pod: &Pod) -> bool {
     !uid(pod).contains('-')
         && annotation_value(pod, CONFIG_SOURCE) == Some("file")
         && mirrored_uid(pod).is_none()
 }
 
-/// The UID of the static pod that `pod` mirrors.
+/// If `pod` is a mirror pod, returns the UID of its static pod.
 pub fn mirrored_uid(pod: &Pod) -> Option<&str> {
     annotation_value(pod, CONFIG_MIRROR)
 }
@@ -146,18 +154,21 @@ fn annotation_value<'a>(pod: &'a Pod, key: &str) -> Option<&'a str> {
     pod.metadata.annotations.as_ref()?.get(key).map(String::as_str)
 }
 
-/// Whether the node never evicts the pod: a static pod, which no controller would
-/// replace, or one of system-critical priority.
+/// Whether the pod is critical, which means that its node never evicts it. Pods with a
+/// system-critical priority are critical. Static pods are critical too, because no controller would
+/// replace them.
 pub fn is_critical(pod: &Pod) -> bool {
     is_static(pod) || spec(pod).priority.is_some_and(|priority| priority >= SYSTEM_CRITICAL)
 }
 
-/// Whether the node may evict the pod: not critical, not ended, not being deleted.
+/// Whether the node may evict the pod. This is true unless the pod is critical, is being deleted or
+/// has already terminated.
 pub fn is_evictable(pod: &Pod) -> bool {
     !is_critical(pod) && !is_deleting(pod) && !is_terminal(pod)
 }
 
-/// The number of a port that is given by number or by its name in the container.
+/// Resolves a port to its number. A port name is looked up in the ports of `container`. Returns
+/// `None` if the name is unknown or the number is out of range.
 pub fn port_number(port: &IntOrString, container: &Container) -> Option<u16> {
     match port {
         IntOrString::Int(number) => u16::try_from(*number).ok(),
@@ -171,14 +182,20 @@ pub fn port_number(port: &IntOrString, container: &Container) -> Option<u16> {
     }
 }
 
-/// Parses an amount. The API accepts only valid quantities; anything else is `None`.
+/// Parses a resource quantity such as `100m`. Returns `None` if the quantity is malformed, which
+/// the API server's validation prevents.
 pub fn parse_quantity(quantity: &Quantity) -> Option<Amount> {
     quantity.0.parse().ok()
 }
 
-/// Resources that the pod requests, in thousandths: the sum of its containers and
-/// sidecars, or the largest init container with the sidecars before it. With
-/// `status`, the `allocatedResources` in that status replace a container's requests.
+/// Returns the pod's total request for each resource, in thousandths of the resource's unit.
+///
+/// The total is the sum of the main containers and sidecars, unless the pod needs more while an
+/// init container runs. An init container is counted together with the sidecars that start before
+/// it. Pod-level requests replace this total, and the pod's overhead is added.
+///
+/// If `status` is given, a container's `allocatedResources` in that status replace the container's
+/// requests.
 pub fn requests(pod: &Pod, status: Option<&PodStatus>) -> BTreeMap<String, i64> {
     let container_statuses = status.into_iter().flat_map(|status| {
         status.container_statuses.iter().chain(&status.init_container_statuses).flatten()
@@ -236,8 +253,8 @@ pub fn requests(pod: &Pod, status: Option<&PodStatus>) -> BTreeMap<String, i64> 
     peak
 }
 
-/// Memory that the pod's containers may use together, in bytes; `None` unless each
-/// of them is limited.
+/// Returns the number of bytes of memory that the pod's containers may use together. Returns `None`
+/// if there is no pod-level memory limit and some container has no limit either.
 pub fn memory_limit(pod: &Pod) -> Option<i64> {
     let limit_of = |container: &Container| {
         let limits = container.resources.as_ref().and_then(|resources| resources.limits.as_ref());
@@ -263,7 +280,7 @@ pub fn memory_limit(pod: &Pod) -> Option<i64> {
     Some(peak.max(running))
 }
 
-/// Raises each amount in `peak` to that in `other`, if it is larger.
+/// For each resource in `other`, sets the amount in `peak` to the larger of the two maps' amounts.
 pub fn raise(peak: &mut BTreeMap<String, i64>, other: BTreeMap<String, i64>) {
     for (name, amount) in other {
         let current = peak.entry(name).or_default();

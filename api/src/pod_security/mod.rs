@@ -1,10 +1,11 @@
-//! Pod Security Standards: limits on the host access of pods.
+//! The Pod Security Standards, which restrict the access that pods have to their host.
 //!
-//! The labels of a namespace set a [`Level`] and a [`Version`] for each of three
-//! modes ([`Policies`]). [`violations`] lists the violations of one policy by a
-//! pod. The checks are in `checks`, in the order of the messages.
+//! The labels of a namespace set a [`Level`] and a [`Version`] for each of three modes: `enforce`,
+//! `audit` and `warn` (see [`Policies`]). [`violations`] lists the checks of a policy that a pod
+//! fails. The module `checks` contains the checks, in the order in which their messages are
+//! reported.
 //!
-//! Rules and texts: the Pod Security Standards of Kubernetes v1.35.
+//! The rules and messages follow the Pod Security Standards of Kubernetes v1.35.
 
 mod checks;
 
@@ -18,60 +19,61 @@ use crate::field::{FieldError, FieldReason};
 /// Prefix of the labels that set a namespace's policies.
 const LABEL_PREFIX: &str = "pod-security.kubernetes.io/";
 
-/// The newest version whose checks are known.
+/// The newest minor version of Kubernetes whose Pod Security checks Skiff implements.
 const NEWEST_MINOR_VERSION: u32 = 35;
 
-/// Level of the Pod Security Standards.
+/// A level of the Pod Security Standards, which determines how strictly pods are checked.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Level {
-    /// No restrictions.
+    /// Allows every pod.
     Privileged,
     /// Prevents known privilege escalations.
     Baseline,
-    /// Requires hardened pods.
+    /// Also requires pods to follow hardening practices, such as running as a non-root user.
     Restricted,
 }
 
-/// The Kubernetes version whose checks apply.
+/// The Kubernetes version whose Pod Security checks a policy uses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Version {
-    /// The newest.
+    /// The newest Kubernetes version that Skiff knows.
     Latest,
-    /// Version 1.N.
+    /// The Kubernetes version 1.N, where N is the given number.
     Minor(u32),
 }
 
-/// A level as of a version, written `restricted:latest`.
+/// A Pod Security level together with the Kubernetes version that defines its checks. A policy is
+/// displayed like `restricted:latest`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Policy {
-    /// The level.
+    /// How strictly this policy checks pods.
     pub level: Level,
-    /// The version of its checks.
+    /// The Kubernetes version that defines the checks of the level.
     pub version: Version,
 }
 
-/// The policies of a namespace.
+/// The Pod Security policies of a namespace, one for each mode.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Policies {
-    /// Violating pods are refused.
+    /// Pods that violate this policy are rejected.
     pub enforce: Policy,
-    /// Violating pods and workloads are recorded in the audit log.
+    /// Pods and workloads that violate this policy are recorded in the audit log.
     pub audit: Policy,
-    /// Clients that create violating pods and workloads get a warning.
+    /// A client gets a warning if it creates a pod or workload that violates this policy.
     pub warn: Policy,
 }
 
-/// A violation of a policy.
+/// One check of a Pod Security policy that a pod has failed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Violation {
-    /// The violated check, such as `privileged`.
+    /// A short name for the failed check, such as `privileged`.
     pub reason: &'static str,
-    /// The pod or containers at fault; may be empty.
+    /// Explains which containers or fields of the pod failed the check. This text may be empty.
     pub detail: String,
 }
 
 impl Version {
-    /// Whether the checks of version 1.`minor` apply.
+    /// Whether this version is Kubernetes 1.`minor` or newer.
     fn is_at_least(self, minor: u32) -> bool {
         match self {
             Self::Latest => true,
@@ -125,9 +127,12 @@ impl fmt::Display for Policy {
 }
 
 impl Policies {
-    /// Reads a namespace's labels. Missing labels mean `privileged` and `latest`.
-    /// An invalid label is an error; an invalid `enforce` level also counts as
-    /// `restricted`. A missing `warn` follows `enforce`.
+    /// Reads the policies from a namespace's labels. Returns the policies, and an error for each
+    /// invalid label.
+    ///
+    /// A missing level means `privileged`, and a missing version means `latest`. An invalid
+    /// `enforce` level is treated as `restricted`. If the `warn` level is missing, it is copied
+    /// from `enforce`.
     pub fn of(namespace: &Value) -> (Self, Vec<FieldError>) {
         let mut errors = Vec::new();
         let labels = &namespace["metadata"]["labels"];
@@ -166,7 +171,8 @@ impl Policies {
             audit: read_policy("audit", Level::Privileged),
             warn: read_policy("warn", Level::Privileged),
         };
-        // Without a warning, a workload whose pods are all refused would look accepted.
+        // `warn` defaults to `enforce`. Enforcement rejects only pods, so without a warning a user
+        // would not notice that a workload can never create its pods.
         let label = |name: &str| labels[format!("{LABEL_PREFIX}{name}")].as_str();
         if label("warn").is_none()
             && let Some(Ok(level)) = label("enforce").map(Level::from_str)
@@ -180,8 +186,9 @@ impl Policies {
     }
 }
 
-/// The object with a pod's `metadata` and `spec`: the pod itself or a workload's
-/// template. `None` for kinds that create no pods.
+/// Returns the part of `object` that contains a pod's `metadata` and `spec`. This is the pod
+/// itself, or the pod template of a workload. Returns `None` if the kind creates no pods or the
+/// spec is missing.
 pub fn template<'a>(group: &str, resource: &str, object: &'a Value) -> Option<&'a Value> {
     let path = match (group, resource) {
         ("", "pods") => "",
@@ -195,7 +202,7 @@ pub fn template<'a>(group: &str, resource: &str, object: &'a Value) -> Option<&'
     object.pointer(path).filter(|template| template["spec"].is_object())
 }
 
-/// All violations of a policy by a pod.
+/// Runs the checks of `policy` on `pod`, and returns all violations.
 pub fn violations(policy: Policy, pod: &Value) -> Vec<Violation> {
     if policy.level == Level::Privileged {
         return Vec::new();
@@ -203,7 +210,8 @@ pub fn violations(policy: Policy, pod: &Value) -> Vec<Violation> {
     checks::checks_for_policy(policy).filter_map(|check| check(policy.version, pod)).collect()
 }
 
-/// The violations in one line, with or without details.
+/// Formats the violations as one comma-separated line. If `with_details` is true, each reason is
+/// followed by its detail in parentheses.
 pub fn describe(violations: &[Violation], with_details: bool) -> String {
     let texts: Vec<String> = violations
         .iter()

@@ -1,4 +1,5 @@
-//! Tables of pods with their violations and messages, and of namespace labels.
+//! Tests of the Pod Security checks and their messages, and of the namespace labels that select a
+//! policy.
 
 use serde_json::json;
 
@@ -10,7 +11,7 @@ fn policy(level: Level, minor: u32) -> Policy {
     Policy { level, version: Version::Minor(minor) }
 }
 
-/// A pod that passes `restricted`.
+/// Returns a pod that passes all checks of the `restricted` level.
 fn hardened_pod() -> Value {
     json!({ "metadata": { "name": "p" }, "spec": {
         "securityContext": { "runAsNonRoot": true, "seccompProfile": { "type": "RuntimeDefault" } },

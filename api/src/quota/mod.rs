@@ -1,15 +1,18 @@
-//! ResourceQuota usage of objects.
+//! Computes how much of a ResourceQuota each object uses.
 //!
-//! A quota's `spec.hard` limits resources by name: `pods`, `requests.cpu`,
-//! `count/deployments.apps` and so on. Each name belongs to one kind. [`usage`]
-//! computes the usage of one object, [`matches()`] checks the quota's scopes,
-//! [`relevant`] selects the names of one kind, and [`exceeded`] reports a request
-//! beyond the limits. Admission adds single objects to a quota's status by these
-//! rules, and the quota controller recounts all objects by the same.
+//! A quota's `spec.hard` sets limits for resource names such as `pods`, `requests.cpu` and
+//! `count/deployments.apps`. Each resource name belongs to one kind of object.
 //!
-//! Rules: `pkg/quota/v1/evaluator/core` of Kubernetes v1.35.
+//! - [`usage`] computes the usage of one object.
+//! - [`matches()`] checks whether an object is within the quota's scopes.
+//! - [`relevant`] selects the limits that belong to one kind.
+//! - [`exceeded`] reports a request that would exceed the limits.
 //!
-//! Left out: the `VolumeAttributesClass` scope, which selects nothing.
+//! Admission uses these rules to add single objects to a quota's status. The quota controller uses
+//! the same rules to count all objects again.
+//!
+//! The rules follow `pkg/quota/v1/evaluator/core` of Kubernetes v1.35. The `VolumeAttributesClass`
+//! scope is not implemented, so it selects no objects.
 
 mod pod;
 mod scope;
@@ -25,16 +28,18 @@ use crate::quantity::Quantity;
 pub use pod::{amounts, unspecified};
 pub use scope::matches;
 
-/// Amounts by resource name.
+/// A map from a resource name, such as `requests.cpu`, to the amount that is used or allowed.
 pub type Usage = BTreeMap<String, Quantity>;
 
-/// A kind that quotas count: group and plural name.
+/// Identifies a kind of object that quotas count, by its API group and its plural name.
 pub type Kind = (String, String);
 
-/// Suffix of the names that limit the claims of one storage class.
+/// The text that follows a storage class's name in a resource name, as in
+/// `gold.storageclass.storage.k8s.io/requests.storage`.
 const STORAGE_CLASS_SUFFIX: &str = ".storageclass.storage.k8s.io/";
 
-/// Core kinds with a name of their own besides `count/…`.
+/// The core resources whose objects a quota can also count without the `count/` prefix. For
+/// example, `pods` exists besides `count/pods`.
 const LEGACY_COUNT_NAMES: [&str; 7] = [
     "pods",
     "services",
@@ -45,7 +50,8 @@ const LEGACY_COUNT_NAMES: [&str; 7] = [
     "persistentvolumeclaims",
 ];
 
-/// Parses a map of quantities. Validation has refused malformed ones.
+/// Parses a JSON object that maps resource names to quantities. Malformed quantities are skipped,
+/// because validation has already rejected them.
 pub fn parse(amounts: &Value) -> Usage {
     amounts
         .as_object()
@@ -62,13 +68,14 @@ pub fn parse(amounts: &Value) -> Usage {
         .collect()
 }
 
-/// Writes a map of quantities.
+/// Converts `usage` to a JSON object that maps resource names to quantity strings.
 pub fn render(usage: &Usage) -> Value {
     let amounts = usage.iter().map(|(key, amount)| (key.clone(), amount.to_string().into()));
     Value::Object(amounts.collect())
 }
 
-/// The kind that a name of `spec.hard` belongs to; `None` for unknown names.
+/// Returns the kind of object that a resource name in a quota's `spec.hard` applies to. Returns
+/// `None` if the name is unknown.
 pub fn kind_of(name: &str) -> Option<Kind> {
     let core_kind = |plural: &str| Some((String::new(), plural.to_owned()));
     if let Some(counted) = name.strip_prefix("count/") {
@@ -93,17 +100,18 @@ pub fn kind_of(name: &str) -> Option<Kind> {
     }
 }
 
-/// Whether the usage of a kind's objects depends on their content. Others only count as one.
+/// Whether the quota usage of this resource's objects depends on their fields. An object of any
+/// other resource simply counts as 1.
 pub fn reads_content(group: &str, resource: &str) -> bool {
     group.is_empty() && matches!(resource, "pods" | "services" | "persistentvolumeclaims")
 }
 
-/// The kinds that a quota with these limits counts.
+/// Returns the kinds of objects that count towards the quota limits in `hard`.
 pub fn kinds(hard: &Usage) -> BTreeSet<Kind> {
     hard.keys().filter_map(|name| kind_of(name)).collect()
 }
 
-/// The part of `hard` that belongs to one kind.
+/// Returns the quota limits in `hard` that apply to objects of the given API group and resource.
 pub fn relevant(hard: &Usage, group: &str, resource: &str) -> Usage {
     let applies =
         |name: &str| kind_of(name).is_some_and(|kind| kind.0 == group && kind.1 == resource);
@@ -113,8 +121,11 @@ pub fn relevant(hard: &Usage, group: &str, resource: &str) -> Usage {
         .collect()
 }
 
-/// The usage of one object under every name that it counts for. A pod that has
-/// ended, or whose grace period is over by `now`, counts only as an object.
+/// Returns the quota usage of one object, with an entry for each resource name that the object
+/// counts towards.
+///
+/// A pod counts only towards `count/pods` if it has terminated, or if its deletion grace period has
+/// expired at the time `now`.
 pub fn usage(group: &str, resource: &str, object: &Value, now: Timestamp) -> Usage {
     let single_object = Quantity::from_units(1);
     let dot = if group.is_empty() { "" } else { "." };
@@ -160,7 +171,7 @@ fn service_usage(service: &Value) -> Usage {
 
 fn claim_usage(claim: &Value) -> Usage {
     let requested = parse(&claim["spec"]["resources"]["requests"]).remove("storage");
-    // A claim that is being resized already uses its new size.
+    // A claim that is being resized counts with the larger of its requested and its allocated size.
     let allocated = parse(&claim["status"]["allocatedResources"]).remove("storage");
     let storage = requested.max(allocated);
     let mut usage = Usage::new();
@@ -178,8 +189,10 @@ fn claim_usage(claim: &Value) -> Usage {
     usage
 }
 
-/// The total usage of all `objects` of one kind under the names in `hard`, which
-/// must be [`relevant`] for it. The result has every name.
+/// Adds up the usage of all `objects` of one kind that are within the scopes of the quota's `spec`.
+///
+/// `hard` must contain only the limits that are [`relevant`] for that kind. The result has an entry
+/// for every resource name in `hard`, even if the usage is zero.
 pub fn total<'a>(
     hard: &Usage,
     spec: &Value,
@@ -201,14 +214,15 @@ pub fn total<'a>(
     sum
 }
 
-/// Adds `more` to a sum.
+/// Adds each amount in `more` to the amount of the same resource in `sum`.
 pub fn add(sum: &mut Usage, more: Usage) {
     for (name, amount) in more {
         *sum.entry(name).or_default() += amount;
     }
 }
 
-/// Upstream's error message if `used` plus `requested` exceeds the limits.
+/// Returns Kubernetes' "exceeded quota" error message if `used` plus `requested` exceeds a limit in
+/// `hard`. Returns `None` if the request fits.
 pub fn exceeded(quota: &str, hard: &Usage, used: &Usage, requested: &Usage) -> Option<String> {
     struct ExceededLimit<'a> {
         name: &'a str,

@@ -1,5 +1,4 @@
-//! Resource requests and limits of a pod, as ResourceQuotas and LimitRanges
-//! count them.
+//! Computes the total resource requests and limits of a pod, for ResourceQuotas and LimitRanges.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,21 +11,23 @@ use crate::pod::is_terminal_phase;
 use crate::quantity::Quantity;
 use crate::untyped::items;
 
-/// Names that every container must set once a quota limits them.
+/// If a quota limits one of these resources, every container must specify a value for that
+/// resource.
 const REQUIRED_WHEN_LIMITED: [&str; 6] =
     ["cpu", "memory", "requests.cpu", "requests.memory", "limits.cpu", "limits.memory"];
 
-/// Requests or limits (`side`) of a whole pod.
+/// Returns the total requests or limits of a pod. `side` is `"requests"` or `"limits"`.
 ///
-/// Main containers run in parallel, so their amounts add up. Init containers run
-/// one after the other, so the largest counts. Sidecars add to everything that
-/// starts after them. Pod-level resources override the result. `with_overhead` adds
-/// the cost of the sandbox.
+/// Main containers run in parallel, so their amounts are added up. Init containers run one after
+/// the other, so only the largest init container counts. A sidecar is added to every container that
+/// starts after it. Pod-level resources override the result. If `with_overhead` is true, the
+/// overhead of the pod's sandbox is added.
 pub fn amounts(pod: &Value, side: &str, with_overhead: bool) -> Usage {
     total_for_pod(pod, side, with_overhead, |container| parse(&container["resources"][side]))
 }
 
-/// As [`amounts`], but a container that is being resized counts with the larger of its sizes.
+/// Returns the total requests or limits of a pod, like [`amounts`] with overhead. A container that
+/// is being resized counts with the larger of its old and new size.
 fn amounts_including_resize(pod: &Value, side: &str) -> Usage {
     total_for_pod(pod, side, true, |container| {
         let mut container_amounts = parse(&container["resources"][side]);
@@ -71,7 +72,8 @@ fn total_for_pod(
     if with_overhead {
         let overhead = parse(&spec["overhead"]);
         match side {
-            // The sandbox gives no limit to a pod without one.
+            // A pod without a limit for a resource stays unlimited, so add the overhead only to
+            // existing limits.
             "limits" => {
                 for (name, sum) in sum.iter_mut().filter(|(_, sum)| !sum.is_zero()) {
                     *sum += overhead.get(name).copied().unwrap_or_default();
@@ -96,7 +98,7 @@ fn keep_larger_amounts(peak: &mut Usage, other: Usage) {
     }
 }
 
-/// Whether a pod uses, or may still use, resources of its node.
+/// Whether a pod counts against quotas, because it uses or may still use resources on its node.
 pub(super) fn counts_against_quota(pod: &Value, now: Timestamp) -> bool {
     if pod["status"]["phase"].as_str().is_some_and(is_terminal_phase) {
         return false;
@@ -116,7 +118,8 @@ pub(super) fn counts_against_quota(pod: &Value, now: Timestamp) -> bool {
     now <= grace_ends_at
 }
 
-/// The usage of a pod that counts.
+/// Returns a pod's requests and limits under the resource names that quotas use, such as
+/// `requests.cpu`.
 pub(super) fn pod_usage(pod: &Value) -> Usage {
     let mut usage = Usage::new();
     for (name, amount) in amounts_including_resize(pod, "requests") {
@@ -135,8 +138,11 @@ fn is_huge_page(name: &str) -> bool {
     name.starts_with("hugepages-")
 }
 
-/// Upstream's message about containers that do not set a resource under quota;
-/// empty if all do. Such pods cannot be counted and are refused.
+/// Checks that each container specifies the CPU and memory values that the quota limits in `hard`.
+/// A pod without those values cannot be counted, and must be rejected.
+///
+/// Returns Kubernetes' error message that lists the containers with missing values, or `None` if no
+/// value is missing.
 pub fn unspecified(hard: &Usage, pod: &Value) -> Option<String> {
     let mut missing: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
     // If the pod has pod-level resources, its containers do not have to specify resources.
@@ -168,7 +174,8 @@ pub fn unspecified(hard: &Usage, pod: &Value) -> Option<String> {
     Some(format!("{MUST_SPECIFY} {}", texts.join("; ")))
 }
 
-/// Whether neither the pod nor any container requests or limits CPU or memory.
+/// Whether the pod has the QoS class `BestEffort`, which means that neither the pod nor its
+/// containers have a request or limit for CPU or memory.
 pub(super) fn is_best_effort(pod: &Value) -> bool {
     let spec = &pod["spec"];
     let sets_cpu_or_memory = |resources: &Value| {

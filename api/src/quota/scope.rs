@@ -1,12 +1,13 @@
-//! Quota scopes, which limit a quota to some pods.
+//! Decides whether an object is within the scopes of a ResourceQuota. Scopes restrict a quota to
+//! certain pods.
 
 use serde_json::Value;
 
 use super::pod;
 use crate::untyped::items;
 
-/// Whether a quota with this spec counts the object. Scopes select only pods:
-/// objects of other kinds count only in quotas without scopes.
+/// Whether a quota with this `spec` counts `object`. Scopes select only pods, so an object of
+/// another kind counts only if the quota has no scopes.
 pub fn matches(spec: &Value, group: &str, resource: &str, object: &Value) -> bool {
     let is_pod = group.is_empty() && resource == "pods";
     let scopes = items(&spec["scopes"]);
@@ -41,7 +42,7 @@ fn matches_priority_class(expression: &Value, pod: &Value) -> bool {
         Some("In") => is_listed(),
         Some("NotIn") => !is_listed(),
         Some("DoesNotExist") => class.is_none(),
-        // A plain scope has no operator and means `Exists`.
+        // A scope in `spec.scopes` has no operator, and behaves like `Exists`.
         None | Some("Exists") => class.is_some(),
         Some(_) => false,
     }

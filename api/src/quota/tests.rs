@@ -1,4 +1,4 @@
-//! Tables of objects with their usage, and of quotas with their scopes.
+//! Tests of the quota usage of objects, and of quota scopes.
 
 use serde_json::json;
 

@@ -1,16 +1,17 @@
-//! Field selectors: `metadata.name=x,status.phase!=Running`.
+//! Parses and matches field selectors, such as `metadata.name=x,status.phase!=Running`.
 //!
-//! The catalogue lists the selectable fields of each kind.
+//! The catalogue lists the fields that a selector may use for each kind.
 
 use std::borrow::Cow;
 use std::fmt;
 
 use super::SelectorError;
 
-/// A conjunction of requirements. Without any it selects everything.
+/// A field selector, which matches an object if the object meets all requirements. A selector
+/// without requirements matches every object.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct FieldSelector {
-    /// The requirements, all of which must hold.
+    /// The requirements that an object must all meet.
     pub requirements: Vec<FieldRequirement>,
 }
 
@@ -19,15 +20,16 @@ pub struct FieldSelector {
 pub struct FieldRequirement {
     /// Path of the field, such as `spec.nodeName`.
     pub field: String,
-    /// The value it must have, or must not have.
+    /// The value with which the field is compared.
     pub value: String,
-    /// Whether it must have the value (`=`) or not (`!=`).
+    /// `true` if the field must equal the value (`=`), and `false` if the field must differ from it
+    /// (`!=`).
     pub equal: bool,
 }
 
 impl FieldSelector {
-    /// Parses the text form. `\,`, `\=` and `\\` escape these characters in a
-    /// value.
+    /// Parses a field selector from text. In a value, `\,`, `\=` and `\\` stand for a comma, an
+    /// equals sign and a backslash.
     pub fn parse(text: &str) -> Result<FieldSelector, SelectorError> {
         let mut requirements = Vec::new();
         for term in split_into_terms(text).filter(|term| !term.is_empty()) {
@@ -40,13 +42,13 @@ impl FieldSelector {
         Ok(FieldSelector { requirements })
     }
 
-    /// Whether it selects everything.
+    /// Whether the selector has no requirements, and therefore matches every object.
     pub fn is_empty(&self) -> bool {
         self.requirements.is_empty()
     }
 
-    /// Whether it selects an object whose fields `get` looks up. A missing field
-    /// counts as empty.
+    /// Whether the selector matches an object. `get` must return the value of the object's field
+    /// with the given path. A missing field counts as an empty string.
     pub fn matches<'a>(&self, get: impl Fn(&str) -> Option<Cow<'a, str>>) -> bool {
         self.requirements.iter().all(|requirement| {
             let value = get(&requirement.field);
@@ -54,8 +56,8 @@ impl FieldSelector {
         })
     }
 
-    /// The value that the selector requires of a field, if any. Lists use it to
-    /// read a single object when `metadata.name` is selected.
+    /// Returns the value that `field` must equal, if the selector has such a requirement. A list
+    /// request uses this to read only one object if the selector specifies `metadata.name`.
     pub fn exact(&self, field: &str) -> Option<&str> {
         let requires_value =
             |requirement: &&FieldRequirement| requirement.equal && requirement.field == field;
@@ -76,7 +78,7 @@ impl fmt::Display for FieldSelector {
     }
 }
 
-/// Splits at unescaped commas.
+/// Splits a field selector into its terms at the commas that are not escaped.
 fn split_into_terms(text: &str) -> impl Iterator<Item = &str> {
     let mut escaped = false;
     text.split(move |c| {
@@ -86,6 +88,7 @@ fn split_into_terms(text: &str) -> impl Iterator<Item = &str> {
     })
 }
 
+/// Splits a term such as `a!=b` into the field, the value, and whether the two must be equal.
 fn parse_term(term: &str) -> Option<(&str, &str, bool)> {
     let equals_sign = term.find('=')?;
     let field = &term[..equals_sign];

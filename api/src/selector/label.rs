@@ -1,5 +1,7 @@
-//! Label selectors, as text (`app=web,tier in (a,b),!old`) and as the
-//! `LabelSelector` object of workloads and services.
+//! Parses, validates and matches label selectors.
+//!
+//! A selector can be written as text, such as `app=web,tier in (a,b),!old`, or as an object in the
+//! `spec` of a workload or Service.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -10,23 +12,24 @@ use serde_json::Value;
 use super::parse;
 use crate::validation::names;
 
-/// A conjunction of requirements. Without any it selects everything.
+/// A label selector, which matches an object if the object's labels meet all requirements. A
+/// selector without requirements matches every object.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct LabelSelector {
-    /// The requirements, all of which must hold.
+    /// The requirements that an object's labels must all meet.
     pub requirements: Vec<Requirement>,
 }
 
 /// A requirement on one label.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Requirement {
-    /// The label.
+    /// The key of the label that the requirement tests.
     pub key: String,
-    /// The operator with its values.
+    /// The test that the label must pass, including the values to compare with.
     pub operator: Operator,
 }
 
-/// Operators of label requirements.
+/// The test that a selector's requirement applies to one label.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Operator {
     /// The label exists with one of these values.
@@ -43,7 +46,7 @@ pub enum Operator {
     LessThan(i64),
 }
 
-/// An invalid selector. The message is for the user.
+/// The error for an invalid label selector or field selector. Its message can be shown to the user.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct SelectorError(String);
@@ -62,8 +65,8 @@ impl LabelSelector {
             .map_err(|err| SelectorError(format!("unable to parse requirement: {}", err.0)))
     }
 
-    /// A selector for exactly these labels, as Services and
-    /// ReplicationControllers have.
+    /// Builds a selector that requires each of the given labels with the given value. Services and
+    /// ReplicationControllers have selectors of this form.
     pub fn from_labels<'a>(
         labels: impl IntoIterator<Item = (&'a String, &'a String)>,
     ) -> LabelSelector {
@@ -74,8 +77,8 @@ impl LabelSelector {
         LabelSelector { requirements: labels.into_iter().map(equals).collect() }
     }
 
-    /// Converts a `LabelSelector` object. An empty object selects everything;
-    /// the meaning of a missing one depends on the caller.
+    /// Validates and converts the `LabelSelector` of the Kubernetes API. An empty selector matches
+    /// every object. The caller must decide what a missing selector means.
     pub fn from_object(object: &meta::LabelSelector) -> Result<LabelSelector, SelectorError> {
         let mut selector = LabelSelector::from_labels(object.match_labels.iter().flatten());
         for expression in object.match_expressions.iter().flatten() {
@@ -90,8 +93,8 @@ impl LabelSelector {
         Ok(selector)
     }
 
-    /// [`LabelSelector::from_object`] for an object in JSON. Accepts the plain
-    /// map of labels of older kinds, too.
+    /// Converts a selector in JSON, like [`LabelSelector::from_object`]. It also accepts a plain
+    /// map of labels, which older kinds such as Service use.
     pub fn from_value(value: &Value) -> Result<LabelSelector, SelectorError> {
         let to_selector_error =
             |err: serde_json::Error| SelectorError(format!("not a label selector: {err}"));
@@ -115,22 +118,23 @@ impl LabelSelector {
         }
     }
 
-    /// Whether it selects everything.
+    /// Whether the selector has no requirements, and therefore matches every object.
     pub fn is_empty(&self) -> bool {
         self.requirements.is_empty()
     }
 
-    /// Whether it selects an object whose labels `get` looks up.
+    /// Whether the selector matches an object. `get` must return the value of the object's label
+    /// with the given key.
     pub fn matches<'a>(&self, get: impl Fn(&str) -> Option<&'a str>) -> bool {
         self.requirements.iter().all(|requirement| requirement.matches(get(&requirement.key)))
     }
 
-    /// Whether it selects an object with these labels.
+    /// Whether the selector matches an object that has these labels.
     pub fn matches_labels(&self, labels: Option<&BTreeMap<String, String>>) -> bool {
         self.matches(|key| labels.and_then(|labels| labels.get(key)).map(String::as_str))
     }
 
-    /// Whether it selects this object.
+    /// Whether the selector matches the labels of this JSON object.
     pub fn matches_object(&self, object: &Value) -> bool {
         let labels = object.get("metadata").and_then(|metadata| metadata.get("labels"));
         self.matches(|key| labels.and_then(|labels| labels.get(key)).and_then(Value::as_str))
@@ -138,7 +142,8 @@ impl LabelSelector {
 }
 
 impl Requirement {
-    /// Whether a label with this value, or a missing one, meets the requirement.
+    /// Whether a label meets the requirement. `value` is the label's value, or `None` if the object
+    /// does not have the label.
     pub fn matches(&self, value: Option<&str>) -> bool {
         let number = || value.and_then(|value| value.parse::<i64>().ok());
         match &self.operator {
@@ -151,7 +156,8 @@ impl Requirement {
         }
     }
 
-    /// Validates key and values as a label.
+    /// Checks that the requirement's key is a valid label key, and that its values are valid label
+    /// values.
     pub(super) fn validate_key_and_values(&self) -> Result<(), SelectorError> {
         let key = &self.key;
         if let Some(message) = names::qualified_name(key).into_iter().next() {

@@ -1,6 +1,7 @@
-//! Label selectors and field selectors: parsing, validation, matching.
+//! Parses, validates and matches label selectors and field selectors.
 //!
-//! Parsing is linear in the text. Matching borrows: no label is copied.
+//! The time for parsing is linear in the length of the text. Matching borrows the labels and copies
+//! none of them.
 
 mod field;
 mod label;

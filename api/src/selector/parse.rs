@@ -6,8 +6,8 @@ pub(super) fn parse_label_selector(text: &str) -> Result<LabelSelector, Selector
     Parser { tokens: tokenize(text), position: 0 }.parse_selector()
 }
 
-/// Splits the text into words and operators. A word ends at the next operator
-/// or blank.
+/// Splits a selector's text into tokens, which are words and operators. A word ends at the next
+/// operator or white space.
 fn tokenize(text: &str) -> Vec<&str> {
     let is_punctuation_char = |c: char| matches!(c, '=' | '!' | '(' | ')' | ',' | '<' | '>');
     let mut tokens = Vec::new();
@@ -75,7 +75,8 @@ impl<'a> Parser<'a> {
         Ok(Requirement { key, operator })
     }
 
-    /// The value after an equals sign, possibly empty.
+    /// Parses one label value. Returns an empty string if the next token is not a word, because a
+    /// label value may be empty.
     fn parse_value(&mut self) -> String {
         match self.peek_token() {
             Some(word) if !is_punctuation(word) => {

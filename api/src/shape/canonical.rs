@@ -1,22 +1,23 @@
-//! Canonical form of objects, for comparisons: objects that are equal in
-//! upstream's Go types have the same canonical form.
+//! Converts objects to a canonical form, so that they can be compared. Two objects that are equal
+//! as Kubernetes' Go types have the same canonical form.
 //!
-//! Quantities get their shortest spelling (`1000m` becomes `1`). Empty optional
-//! fields are left out: lists, maps, and fields without a pointer in Go, such as
-//! `hostNetwork: false`. Behind a pointer an empty value has a meaning and stays:
-//! `replicas: 0`, `emptyDir: {}`.
+//! Quantities get their shortest spelling (`1000m` becomes `1`). An optional field is removed if it
+//! is an empty list or map. It is also removed if it has a zero value and is not a pointer in Go,
+//! such as `hostNetwork: false`. If the field is a pointer in Go, an empty value has a meaning and
+//! is kept, such as `replicas: 0` or `emptyDir: {}`.
 
 use serde_json::Value;
 
 use super::{Field, Shape, Struct};
 use crate::quantity::Quantity;
 
-/// Converts an object of the given type to canonical form. The error names the
-/// path of a malformed quantity.
+/// Converts an object of the given type to canonical form. If the object contains a malformed
+/// quantity, the error contains the path of that quantity.
 pub fn canonicalize(object: &mut Value, shape: &'static Struct) -> Result<(), String> {
     canonicalize_struct(object, shape).map_err(|(path, message)| format!("{path}: {message}"))
 }
 
+/// The path of a malformed quantity, and the message that says what is wrong with it.
 type QuantityError = (String, String);
 
 fn canonicalize_struct(value: &mut Value, shape: &'static Struct) -> Result<(), QuantityError> {
@@ -25,13 +26,15 @@ fn canonicalize_struct(value: &mut Value, shape: &'static Struct) -> Result<(), 
     map.retain(|name, value| {
         let Some(field) = shape.field(name) else { return true };
         if field.required && matches!(field.shape(), Shape::Quantity) && value == "" {
-            // The types of `k8s-openapi` write a missing quantity this way.
+            // The types of `k8s-openapi` write a missing required quantity as an empty string,
+            // which means zero.
             *value = "0".into();
         }
         if let Err((path, message)) = canonicalize_value(value, field.shape()) {
             first_error.get_or_insert((prepend_to_path(name, &path), message));
         }
-        // The one list that gets a default if it is missing, and is refused if it is empty.
+        // An autoscaler's `policies` is the only list that must be kept when it is empty. A missing
+        // list gets a default, but validation rejects an empty list.
         let is_kept = field.name == "policies" && shape.name.ends_with(".HPAScalingRules");
         field.required || is_kept || !is_same_as_missing(value, field)
     });
@@ -81,19 +84,20 @@ fn canonicalize_value(value: &mut Value, shape: Shape) -> Result<(), QuantityErr
     }
 }
 
-/// The path of something below a field, an item or a key.
+/// Puts a field name, a list index or a map key in front of a nested path.
 fn prepend_to_path(name: &str, path: &str) -> String {
     let dot = if path.is_empty() || path.starts_with('[') { "" } else { "." };
     format!("{name}{dot}{path}")
 }
 
-/// Whether values of this shape have a single spelling.
+/// Whether each value of this shape can be written in only one way, so that it is already in
+/// canonical form.
 pub(super) fn has_single_spelling(shape: Shape) -> bool {
     use Shape::{List, Map, Number, Open, Quantity, Struct};
     !matches!(shape, Struct(_) | Open(_) | List(_) | Map(_) | Quantity | Number)
 }
 
-/// Whether a field with this value is equal to a missing one.
+/// Whether this value of the field means the same as if the field were missing.
 fn is_same_as_missing(value: &Value, field: &Field) -> bool {
     match (field.shape(), value) {
         (_, Value::Null) => true,

@@ -1,9 +1,8 @@
-//! Checks an object against its shape: unknown fields and values of the wrong
-//! type.
+//! Checks an object against its shape, to find unknown fields and values of the wrong type.
 //!
-//! Typed deserialization reports neither the path of a wrong value nor the
-//! ignored fields. Adding that would mean to compile the deserializer of every
-//! type three times; walking the shape is a page of code for all types.
+//! Deserializing into a Rust type reports neither the path of a wrong value nor the fields that it
+//! ignores. To get that information from serde, the deserializer of every type would have to be
+//! compiled three times. Walking the shape needs only one page of code for all types.
 
 use std::fmt::Write as _;
 
@@ -11,36 +10,40 @@ use serde_json::Value;
 
 use super::{Element, Shape, Struct};
 
-/// Number of reported unknown fields; a request body can have a million.
+/// The maximum number of unknown fields that are reported. A limit is needed because a request body
+/// can have a million unknown fields.
 const MAX_REPORTED_FIELDS: usize = 100;
 
-/// A value of the wrong type.
+/// Describes a field whose value has the wrong type.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct WrongType {
     /// Path of the field, such as `spec.containers[0].image`.
     pub path: String,
-    /// The actual type, as Go's decoder names it.
+    /// The value's actual type, in the words of Go's JSON decoder.
     pub got: &'static str,
-    /// The expected type, as Go's decoder names it.
+    /// The expected type, in the words of Go's JSON decoder.
     pub wanted: String,
 }
 
 impl WrongType {
-    /// The message of Go's decoder. `owner` is the kind, or the path that leads to the object.
+    /// Builds the same error message as Go's JSON decoder. `owner` is put in front of the field's
+    /// path. It is the kind, or the path of the checked object.
     pub(crate) fn message(&self, owner: &str) -> String {
         let Self { path, got, wanted } = self;
         format!("json: cannot unmarshal {got} into Go struct field {owner}.{path} of type {wanted}")
     }
 }
 
-/// The paths of the first hundred unknown fields, in order.
+/// Returns the paths of the object's unknown fields, in the order in which they occur. At most 100
+/// paths are returned.
 pub fn unknown_fields(object: &Value, shape: &'static Struct) -> Vec<String> {
     let mut checker = ShapeChecker::default();
     checker.check_value(object, Shape::Struct(shape));
     checker.unknown
 }
 
-/// As [`unknown_fields`], but refuses the spellings of times that only Rust's types read.
+/// Returns the paths of unknown fields like [`unknown_fields`]. Returns an error if a timestamp has
+/// a format that the Rust types accept but Kubernetes rejects.
 pub(crate) fn check_fields_and_times(
     object: &Value,
     shape: &'static Struct,
@@ -50,15 +53,15 @@ pub(crate) fn check_fields_and_times(
     checker.bad_time.map_or(Ok(checker.unknown), Err)
 }
 
-/// The first value of the wrong type.
+/// Returns the first field of the object whose value has the wrong type, if there is any.
 pub fn wrong_type(object: &Value, shape: &'static Struct) -> Option<WrongType> {
     let mut checker = ShapeChecker::default();
     checker.check_value(object, Shape::Struct(shape));
     checker.wrong
 }
 
-/// Shortens a path for messages. Everything below a field copies its path, so one very long key
-/// would make a walk quadratic.
+/// Shortens a field path to at most 1,024 bytes. Every nested value copies the path of its parent,
+/// so without a limit one very long key would make checking an object take quadratic time.
 pub(crate) fn truncate_path(path: &str) -> &str {
     &path[..path.floor_char_boundary(1024)]
 }
@@ -124,7 +127,8 @@ impl ShapeChecker {
         }
     }
 
-    /// Moves to a member of the object whose path has `parent` bytes.
+    /// Sets the current path to the field `name` of a parent object. `parent` is the length of the
+    /// parent's path in bytes.
     fn enter_field(&mut self, parent: usize, name: &str) {
         self.path.truncate(parent);
         if parent > 0 {
@@ -134,7 +138,8 @@ impl ShapeChecker {
     }
 }
 
-/// Whether a plain value fits this shape.
+/// Whether `value` has the JSON type that `shape` requires. The caller has already handled objects,
+/// lists and maps that match their shape.
 fn value_fits_shape(shape: Shape, value: &Value) -> bool {
     match shape {
         Shape::String | Shape::Bytes | Shape::Time | Shape::MicroTime => value.is_string(),
@@ -150,7 +155,8 @@ fn value_fits_shape(shape: Shape, value: &Value) -> bool {
     }
 }
 
-/// Whether a text has the layout of RFC 3339, with this fraction of a second if one is given.
+/// Whether `text` has the layout of an RFC 3339 timestamp. If `fraction` is not empty, the
+/// timestamp's fraction of a second must have the same length as `fraction`.
 fn has_rfc3339_layout(text: &str, fraction: &str) -> bool {
     let layout = text.replace(|character: char| character.is_ascii_digit(), "0");
     let Some(rest) = layout.strip_prefix("0000-00-00T00:00:00") else { return false };

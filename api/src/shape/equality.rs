@@ -1,8 +1,9 @@
-//! Semantic equality of objects, as upstream defines it.
+//! Compares objects by their meaning instead of their spelling. Kubernetes calls this semantic
+//! equality.
 //!
-//! Canonical forms can still differ in the spelling of quantities: `512Mi` and
-//! `536870912` are equal, and each is stored as written. Comparisons use the
-//! spelling of one side for both.
+//! Two objects in canonical form can still spell a quantity differently. For example, `512Mi` and
+//! `536870912` are equal, but each is stored as it was written. So a comparison first gives equal
+//! quantities the same spelling in both objects.
 
 use std::any::type_name;
 use std::borrow::Cow;
@@ -18,8 +19,8 @@ use crate::quantity::Quantity;
 /// Whether two objects, or parts of objects, are semantically equal. An explicit
 /// empty value equals a missing one, and quantities are compared by value.
 ///
-/// Needed to compare a desired object with one from the API, which omits some
-/// empty values and adds others.
+/// Use this function to compare a desired object with an object from the API server, because the
+/// API server omits some empty values and adds others.
 pub fn equal<T: PartialEq + Serialize>(left: &T, right: &T) -> bool {
     if left == right {
         return true;
@@ -38,7 +39,9 @@ fn equal_with_shape(mut values: [Value; 2], shape: &'static Struct) -> bool {
         && same(&values[0], &values[1], Shape::Struct(shape))
 }
 
-/// Types of several groups and versions share a name. All that have the values' fields must agree.
+/// Compares two values if only the name of their type is known. Several API groups and versions can
+/// have a type with this name. The values must be equal under every such type that has all of their
+/// fields, and at least one such type must exist.
 fn equal_by_type_name(values: [Value; 2], name: &str) -> bool {
     let named = types().filter(|shape| shape.name.rsplit('.').next() == Some(name));
     let fitting =
@@ -49,7 +52,8 @@ fn equal_by_type_name(values: [Value; 2], name: &str) -> bool {
         .unwrap_or(false)
 }
 
-/// The shape of a type of `k8s-openapi`, whose path ends like `core::v1::pod_spec::PodSpec`.
+/// Finds the shape of a `k8s-openapi` type from the type's Rust path, which ends like
+/// `core::v1::pod_spec::PodSpec`.
 fn shape_of_rust_type(path: &str) -> Option<&'static Struct> {
     if let Some((outer, inner)) = path.split_once('<') {
         let is_pointer = ["Arc", "Box", "Cow", "Rc"].iter().any(|name| outer.ends_with(name));
@@ -67,8 +71,8 @@ pub fn same(left: &Value, right: &Value, shape: Shape) -> bool {
     left == right || *spelled_like(left, right, shape) == *right
 }
 
-/// The value `old`, with the spelling of `new` for every quantity that is equal
-/// in both.
+/// Returns `old`, in which each quantity that has the same value in `new` is rewritten to the
+/// spelling that `new` uses.
 pub fn spelled_like<'a>(old: &'a Value, new: &Value, shape: Shape) -> Cow<'a, Value> {
     let mut old = Cow::Borrowed(old);
     for (path, text) in find_respelled_quantities(&old, new, shape) {
@@ -79,8 +83,8 @@ pub fn spelled_like<'a>(old: &'a Value, new: &Value, shape: Shape) -> Cow<'a, Va
     old
 }
 
-/// JSON pointers of the quantities with another spelling in `new`, and that
-/// spelling.
+/// Finds the quantities that have the same value in `old` and `new`, but a different spelling.
+/// Returns the JSON pointer of each such quantity, and its spelling in `new`.
 fn find_respelled_quantities(old: &Value, new: &Value, shape: Shape) -> Vec<(String, String)> {
     let mut found = Vec::new();
     collect_respelled_quantities(old, new, shape, &mut String::new(), &mut found);
@@ -182,7 +186,7 @@ mod tests {
         assert!(equal(&Wrapper(spec("512Mi")), &Wrapper(spec("0.5Gi"))));
         assert!(equal(&RefCell::new(spec("512Mi")), &RefCell::new(spec("536870912"))));
         assert!(!equal(&Wrapper(spec("512Mi")), &Wrapper(spec("512M"))));
-        // Several versions have a type of this name.
+        // Several API versions have a type called `ResourceMetricSource`.
         let source = |value: &str| -> Wrapper<ResourceMetricSource> {
             let target = json!({"type": "Value", "value": value});
             Wrapper(serde_json::from_value(json!({"name": "cpu", "target": target})).unwrap())

@@ -1,7 +1,7 @@
-//! Full form of objects, as upstream's server returns them.
+//! Serializes objects in their full form, which is the form that the Kubernetes API server returns.
 //!
-//! Go's encoder writes some fields even when they are empty, and clients index
-//! into them: `service.status.loadBalancer`, `event["lastTimestamp"]`.
+//! Go's JSON encoder writes some fields even when they are empty. Clients rely on this and access
+//! such fields without a check, as in `service.status.loadBalancer` or `event["lastTimestamp"]`.
 
 use serde::ser::{SerializeMap as _, SerializeSeq as _};
 use serde::{Serialize, Serializer};
@@ -53,7 +53,8 @@ impl Serialize for Full<'_> {
     }
 }
 
-/// The missing fields of an object that Go's encoder always writes.
+/// Returns the fields that `object` lacks although Go's JSON encoder always writes them. Each item
+/// is the field's name and its zero value.
 pub fn left_out<'a>(
     object: &'a Map<String, Value>,
     shape: &'a Struct,
@@ -62,7 +63,7 @@ pub fn left_out<'a>(
     missing.map(|field| (field.name, Zero(field)))
 }
 
-/// The value of a missing field, as Go's encoder writes it.
+/// Serializes as the zero value that Go's JSON encoder writes for a field that is not set.
 #[derive(Debug)]
 pub struct Zero<'a>(&'a Field);
 
@@ -79,7 +80,8 @@ impl Serialize for Zero<'_> {
             Shape::Struct(shape) => {
                 serializer.collect_map(shape.always().map(|field| (field.name, Zero(field))))
             }
-            // Upstream writes `null` here, which generated clients refuse.
+            // Kubernetes writes `null` for a missing required list, but generated clients reject
+            // that. So write an empty list.
             Shape::List(_) if self.0.required => serializer.serialize_seq(Some(0))?.end(),
             Shape::List(_)
             | Shape::Map(_)

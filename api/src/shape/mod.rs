@@ -1,14 +1,14 @@
-//! Schema of the built-in types: their fields, the types of these, and the merge
-//! strategies of lists.
+//! Describes the *shape* of each built-in type: its fields, the type of each field, and how patches
+//! merge its lists.
 //!
-//! `k8s-openapi` has the fields but not upstream's struct tags (`patchStrategy`,
-//! `patchMergeKey`, `listType`, `omitempty`), so `types.txt` holds both as data,
-//! parsed at first use. Strategic merge patches, the canonical form of objects
-//! and the OpenAPI documents are based on it.
+//! `k8s-openapi` knows the fields, but not the struct tags of Kubernetes' Go types
+//! (`patchStrategy`, `patchMergeKey`, `listType`, `omitempty`). So the file `types.txt` contains
+//! both the fields and the tags, and is parsed when it is first needed. Strategic merge patches,
+//! the canonical form of objects and the OpenAPI documents are based on this data.
 //!
-//! An object has two forms. Requests are compared and checked in the canonical
-//! form ([`canonicalize`]), which omits empty values. Objects are stored and
-//! served in the full form ([`Full`]), which has every field that upstream writes.
+//! An object has two forms. The canonical form ([`canonicalize`]) omits empty values, and is used
+//! to compare and check requests. The full form ([`Full`]) has every field that Kubernetes writes,
+//! and is used to store and serve objects.
 
 mod canonical;
 mod check;
@@ -28,7 +28,8 @@ pub use equality::{equal, same, spelled_like};
 pub use full::{Full, Zero, left_out};
 pub use repair::repair;
 
-/// The shape of a value.
+/// The type of a JSON value in a built-in object, such as a string, a list or an object with known
+/// fields.
 #[derive(Debug, Clone, Copy)]
 pub enum Shape {
     /// A string.
@@ -43,21 +44,22 @@ pub enum Shape {
     Int64,
     /// A number with or without a fraction.
     Number,
-    /// A [`crate::quantity::Quantity`].
+    /// A quantity such as `500m` or `1Gi`; see [`crate::quantity::Quantity`].
     Quantity,
-    /// A time with seconds.
+    /// A timestamp with a precision of one second.
     Time,
-    /// A time with microseconds.
+    /// A timestamp with a precision of one microsecond.
     MicroTime,
     /// A number, or a string such as `25%` or a port's name.
     IntOrString,
-    /// Anything.
+    /// Any JSON value.
     Any,
     /// An object with known fields.
     Struct(&'static Struct),
-    /// An object with known fields, or a value of another type: a schema or `true`.
+    /// Either an object with known fields, or a value of another type. An example is a field that
+    /// can contain a JSON schema or `true`.
     Open(&'static Struct),
-    /// A list.
+    /// A list whose items all have the same shape.
     List(Element),
     /// A map with string keys.
     Map(Element),
@@ -68,23 +70,24 @@ pub enum Shape {
 pub struct Element(&'static Shape);
 
 impl Element {
-    /// Its shape.
+    /// Returns the shape of each list item or map value.
     pub fn shape(self) -> Shape {
         *self.0
     }
 }
 
-/// An object type.
+/// The description of a built-in object type, such as `PodSpec`, with all its fields.
 pub struct Struct {
-    /// Short name, such as `core.v1.Pod`.
+    /// The type's short name, such as `core.v1.Pod`.
     pub name: &'static str,
-    /// Server-side apply treats the object as one value.
+    /// Whether server-side apply treats the object as a single value with a single owner.
     pub atomic: bool,
-    /// Its fields, sorted by name.
+    /// The type's fields, sorted by name.
     pub fields: Vec<Field>,
 }
 
-/// Types refer to each other, some to themselves.
+/// Prints only the type's name. Printing the fields might never end, because types refer to each
+/// other and to themselves.
 impl fmt::Debug for Struct {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.name)
@@ -92,7 +95,7 @@ impl fmt::Debug for Struct {
 }
 
 impl Struct {
-    /// The type of that name, short (`core.v1.Pod`) or as in upstream's OpenAPI
+    /// Finds a type by its short name (`core.v1.Pod`), or by its full name in Kubernetes' OpenAPI
     /// documents (`io.k8s.api.core.v1.Pod`).
     pub fn named(name: &str) -> Option<&'static Struct> {
         let prefixes = [API_PREFIX, APIMACHINERY_PREFIX, AGGREGATOR_PREFIX, EXTENSIONS_PREFIX];
@@ -100,7 +103,8 @@ impl Struct {
         TYPES.get(short)
     }
 
-    /// The type of a kind. `group` may also be its first label, or `core`.
+    /// Finds the type of a kind. `group` may be the full API group, only the part before its first
+    /// dot, or `core` for the core group.
     pub(crate) fn of_kind(group: &str, version: &str, kind: &str) -> Option<&'static Struct> {
         static BY_PARTS: LazyLock<HashMap<[&str; 3], &Struct>> = LazyLock::new(|| {
             let parts = |name: &'static str| Vec::from_iter(name.split('.')).try_into().ok();
@@ -110,7 +114,7 @@ impl Struct {
         BY_PARTS.get(&[package, version, kind]).copied()
     }
 
-    /// The name in upstream's OpenAPI documents.
+    /// Returns the type's name in Kubernetes' OpenAPI documents, such as `io.k8s.api.core.v1.Pod`.
     pub fn full_name(&self) -> String {
         let prefix = match self.name.split('.').next() {
             Some("meta") => APIMACHINERY_PREFIX,
@@ -126,9 +130,10 @@ impl Struct {
         self.fields.iter().filter(|field| field.always)
     }
 
-    /// The field of that name.
+    /// Finds the type's field with the given JSON name.
     pub fn field(&self, name: &str) -> Option<&Field> {
-        // A search by the whole name would call `memcmp` in every step.
+        // The binary search compares only the first byte, because comparing whole names would call
+        // `memcmp` in every step.
         let initial = |name: &str| name.bytes().next();
         let start = self.fields.partition_point(|field| initial(field.name) < initial(name));
         let has_same_initial = |field: &&Field| initial(field.name) == initial(name);
@@ -139,57 +144,64 @@ impl Struct {
 /// A field of an object type.
 #[derive(Debug)]
 pub struct Field {
-    /// Name in JSON.
+    /// The field's name in JSON.
     pub name: &'static str,
-    /// Whether it is required.
+    /// Whether the field is required.
     pub required: bool,
-    /// Merge strategy of a list in strategic merge patches.
+    /// How a strategic merge patch merges this field, if the field is a list.
     pub merge: Merge,
-    /// A patch lists the keys to keep in `$retainKeys`.
+    /// Whether a strategic merge patch for this field lists the keys to keep in `$retainKeys`.
     pub retain_keys: bool,
-    /// A strategic merge patch replaces the whole object.
+    /// Whether a strategic merge patch replaces the field's whole value instead of merging it.
     pub replace: bool,
-    /// Ownership of a list or map in server-side apply.
+    /// How server-side apply tracks the owners of this field's items, if the field is a list or a
+    /// map.
     pub list_type: ListType,
-    /// Value of a missing field that is part of the key of a list's items.
+    /// The value that is assumed if the field is missing. Only fields that identify the items of a
+    /// list have such a default.
     pub default: Option<&'static str>,
-    /// It is a pointer in Go: a zero value differs from a missing one.
+    /// Whether the field is a pointer in Kubernetes' Go type. If so, a zero value such as `0` or
+    /// `false` differs from a missing value.
     pub pointer: bool,
-    /// Go's encoder writes it even when it is empty.
+    /// Whether Go's JSON encoder writes the field even when the field is empty.
     pub always: bool,
     spec: &'static str,
     shape: OnceLock<Shape>,
 }
 
 impl Field {
-    /// The shape of its value.
+    /// Returns the shape of the field's value.
     pub fn shape(&self) -> Shape {
-        // Every write walks the object, so the name is looked up only once.
+        // Cache the parsed shape, because every write request needs the shapes of all fields in its
+        // object.
         *self.shape.get_or_init(|| parse_shape(self.spec))
     }
 }
 
-/// Merge strategy of a list in strategic merge patches.
+/// Says how a strategic merge patch merges a list.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Merge {
     /// The patch replaces the list.
     Replace,
-    /// The patch adds the plain values that are missing.
+    /// The list contains plain values, and the patch adds the values that the list does not have
+    /// yet.
     Values,
-    /// The patch merges the objects with the same value of this key.
+    /// The list contains objects, and the patch merges two objects if they have the same value in
+    /// this key field.
     ByKey(&'static str),
 }
 
-/// Ownership of a list or map in server-side apply.
+/// Says how server-side apply tracks the owners of the items in a list or map.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ListType {
-    /// Lists are atomic, maps granular.
+    /// A list is owned as a whole, but each entry of a map has its own owner.
     Default,
-    /// One value.
+    /// The whole list or map is one value, which is owned and replaced as a whole.
     Atomic,
-    /// Each value has an owner.
+    /// The list is a set of plain values, and each value has its own owner.
     Set,
-    /// Each item has an owner; these keys, comma-separated, identify an item.
+    /// Each item of the list has its own owner. The string contains the names of the fields that
+    /// identify an item, separated by commas.
     Map(&'static str),
 }
 
@@ -198,7 +210,7 @@ const APIMACHINERY_PREFIX: &str = "io.k8s.apimachinery.pkg.apis.";
 const AGGREGATOR_PREFIX: &str = "io.k8s.kube-aggregator.pkg.apis.";
 const EXTENSIONS_PREFIX: &str = "io.k8s.apiextensions-apiserver.pkg.apis.";
 
-/// All types.
+/// Returns the descriptions of all built-in types, in no particular order.
 pub fn types() -> impl Iterator<Item = &'static Struct> {
     TYPES.values()
 }
@@ -207,7 +219,8 @@ static TYPES: LazyLock<HashMap<&'static str, Struct>> = LazyLock::new(|| {
     parse_type_descriptions(concat!(include_str!("types.txt"), include_str!("dropped.txt")))
 });
 
-/// Parses types; the head of `types.txt` describes the format.
+/// Parses type descriptions, and returns them by name. The comment at the top of `types.txt`
+/// describes the format.
 fn parse_type_descriptions(text: &'static str) -> HashMap<&'static str, Struct> {
     let mut types: Vec<Struct> = Vec::new();
     for line in text.lines().filter(|line| !line.is_empty() && !line.starts_with('#')) {
@@ -253,7 +266,7 @@ fn parse_field_description(name: &'static str, mut words: std::str::Split<'stati
             ("map", keys) => field.list_type = ListType::Map(keys),
             ("default", text) => field.default = Some(text),
             ("always", _) => field.always = true,
-            // A test over the whole file allows no other words.
+            // Unknown words can be ignored, because a test checks that `types.txt` has none.
             _ => {}
         }
     }
@@ -261,7 +274,8 @@ fn parse_field_description(name: &'static str, mut words: std::str::Split<'stati
 }
 
 fn parse_shape(spec: &'static str) -> Shape {
-    // Each field of `TYPES` is parsed once, and lives as long as the process.
+    // Leaking the element's shape is safe, because each field of `TYPES` is parsed only once and is
+    // needed until the process exits.
     let leak_element = |element| Element(Box::leak(Box::new(parse_shape(element))));
     if let Some(element) = spec.strip_prefix("[]") {
         return Shape::List(leak_element(element));
@@ -330,7 +344,7 @@ mod tests {
         }
     }
 
-    /// The file has exactly the fields of the generated types.
+    /// Checks that `types.txt` lists exactly the fields that the types of `k8s-openapi` have.
     #[test]
     fn agrees_with_the_generated_types() {
         let mut seen = BTreeSet::new();

@@ -1,22 +1,24 @@
-//! Rewrites values that upstream's decoder accepts and `k8s-openapi` refuses.
+//! Rewrites values that Kubernetes' JSON decoder accepts but `k8s-openapi` rejects, so that Skiff
+//! accepts them too.
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use serde_json::{Map, Value};
 
 use super::{Field, Shape, Struct};
 
-/// Go's zero time, which Go programs treat as unset.
+/// The zero value of Go's time type. Go clients treat this time as "not set".
 const ZERO_TIME: &str = "0001-01-01T00:00:00";
 
-/// Rewrites an object of the given shape as upstream's decoder reads it, and
-/// returns whether anything changed:
+/// Rewrites a value of the given shape in the way that Kubernetes' decoder would read it. Returns
+/// whether anything changed.
 ///
-/// - `null` as an item of a list or a value of a map becomes the zero value:
-///   `labels: {a: null}` is an empty label;
-/// - each spelling of bytes that [`skiff_json::bytes`] reads becomes plain base64;
-/// - `apiVersion` and `kind` of a whole object in a list, such as a claim template, are ignored;
-/// - a missing required time, as in conditions of some Go programs, becomes Go's
-///   zero time, since typed clients refuse `null`.
+/// - A `null` item of a list or value of a map becomes the zero value. For example,
+///   `labels: {a: null}` is a label with an empty value.
+/// - Bytes in any spelling that [`skiff_json::bytes`] accepts become plain base64.
+/// - `apiVersion` and `kind` are removed from a whole object inside a list, such as a claim
+///   template.
+/// - A missing required time becomes Go's zero time, because typed clients reject `null`. Some Go
+///   clients omit the time in conditions.
 pub fn repair(value: &mut Value, shape: Shape) -> bool {
     match (shape, value) {
         (Shape::Struct(shape) | Shape::Open(shape), Value::Object(map)) => {

@@ -1,4 +1,4 @@
-//! Finds the name under which a value is serialized as a struct.
+//! Finds out the struct name that a value reports to serde when the value is serialized.
 
 use serde::ser::{self, Impossible, Serialize, Serializer};
 
@@ -7,7 +7,8 @@ pub(super) fn struct_name(value: &impl Serialize) -> Option<&'static str> {
     value.serialize(StructNameProbe).err()?.0
 }
 
-/// A serializer that fails at its first call, so that no field is visited.
+/// A serializer that only captures a struct's name. It returns the name as an error from its first
+/// call, so that no field is serialized.
 struct StructNameProbe;
 
 #[derive(Debug, thiserror::Error)]

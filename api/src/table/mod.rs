@@ -1,7 +1,7 @@
-//! Columns and rows of `kubectl get`, after upstream's printers.
+//! The columns and rows that `kubectl get` shows. They follow the printers of Kubernetes.
 //!
-//! One [`Printer`] per kind. Cells are read from the stored JSON directly: a
-//! list of ten thousand pods is printed without building ten thousand pods.
+//! Each kind has one [`Printer`]. A printer reads its cells directly from the stored JSON, so that
+//! printing ten thousand pods does not need to decode ten thousand `Pod` structs.
 
 pub(crate) mod template;
 mod time;
@@ -19,26 +19,29 @@ use crate::untyped::items;
 pub use time::human_duration;
 pub(crate) use time::{age, format_time_since};
 
-/// Columns and rows of a kind.
+/// Defines the table that `kubectl get` shows for one kind.
 pub struct Printer {
-    /// The columns, narrow and wide.
+    /// All columns, including the columns that only `-o wide` shows.
     pub columns: &'static [Column],
-    /// One row under those columns. The timestamp serves the ages.
+    /// The function that returns the cells of one object's row. Its second argument is the current
+    /// time, which is used to compute ages.
     pub row: fn(&Value, jiff::Timestamp) -> Vec<Value>,
 }
 
 /// One column of a Table.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Column {
-    /// Header, such as `Ready`.
+    /// The column's heading, such as `Ready`.
     pub name: Cow<'static, str>,
-    /// `string`, `integer`, `date`…
+    /// The type of the column's cells, such as `string`, `integer` or `date`.
     pub r#type: Cow<'static, str>,
-    /// `name` for the name column, else empty.
+    /// A hint about the column's content. It is `name` for the column with the object's name, and
+    /// otherwise empty.
     pub format: Cow<'static, str>,
-    /// 0 is always shown, 1 with `-o wide`.
+    /// A column with priority 0 is always shown. A column with priority 1 is shown only with
+    /// `-o wide`.
     pub priority: i32,
-    /// Meaning of the column, shown by the API.
+    /// An explanation of the column, which the API includes in the Table.
     pub description: Cow<'static, str>,
 }
 
@@ -73,7 +76,7 @@ impl Column {
     }
 }
 
-/// The `scale` subresource, which every kind has in the same shape.
+/// The printer for the `scale` subresource, which has the same fields for every kind.
 pub static SCALE: Printer = Printer {
     columns: &[
         NAME,
@@ -91,11 +94,12 @@ pub static SCALE: Printer = Printer {
     },
 };
 
-/// Name and age, for kinds without columns of their own.
+/// The printer that shows only the name and the age. It is used for kinds without columns of their
+/// own.
 pub static NAME_AND_AGE: Printer =
     Printer { columns: &[NAME, AGE], row: |object, now| vec![name(object), age(object, now)] };
 
-/// Name and time of creation.
+/// The printer that shows only the object's name and its creation time.
 pub(crate) static NAME_AND_CREATION: Printer = Printer {
     columns: &[NAME, Column::new("Created At", "date", 0, "When the object was created.")],
     row: |object, _| vec![name(object), object["metadata"]["creationTimestamp"].clone()],
@@ -117,7 +121,7 @@ pub(crate) fn name(object: &Value) -> Value {
     object["metadata"]["name"].clone()
 }
 
-/// A text field, or `otherwise` where it is missing or empty.
+/// Returns the content of a string field, or `otherwise` if the field is missing or empty.
 pub(crate) fn text_or<'a>(value: &'a Value, otherwise: &'a str) -> &'a str {
     value.as_str().filter(|text| !text.is_empty()).unwrap_or(otherwise)
 }
@@ -126,7 +130,7 @@ pub(crate) fn integer_or_zero(value: &Value) -> i64 {
     value.as_i64().unwrap_or(0)
 }
 
-/// `a=b,c=d` of a map of labels.
+/// Formats a map of labels as `a=b,c=d`, or as `<none>` if the map is empty.
 pub(crate) fn format_labels(map: &Value) -> String {
     let pairs = map.as_object().into_iter().flatten();
     let mut pairs: Vec<String> =
@@ -135,7 +139,7 @@ pub(crate) fn format_labels(map: &Value) -> String {
     if pairs.is_empty() { NONE.to_owned() } else { pairs.join(",") }
 }
 
-/// The text form of a label selector object.
+/// Formats a label selector object as text, or as `<none>` if the selector is missing or empty.
 pub(crate) fn format_selector(object: &Value) -> String {
     if object.is_null() {
         return NONE.to_owned();
@@ -147,7 +151,8 @@ pub(crate) fn format_selector(object: &Value) -> String {
     }
 }
 
-/// At most `max` of the parts, then how many more there are.
+/// Joins at most `max` of the parts with commas, and appends the number of remaining parts. Returns
+/// `empty` if there are no parts.
 pub(crate) fn join_at_most(parts: &[String], max: usize, empty: &str) -> String {
     let shown = parts[..parts.len().min(max)].join(",");
     match parts.len() {
@@ -157,7 +162,8 @@ pub(crate) fn join_at_most(parts: &[String], max: usize, empty: &str) -> String 
     }
 }
 
-/// The addresses of a load balancer; `None` while it has none.
+/// Returns the load balancer addresses in the object's status, separated by commas. Returns `None`
+/// if no address has been assigned.
 pub(crate) fn load_balancer_addresses(object: &Value) -> Option<String> {
     let entries = items(&object["status"]["loadBalancer"]["ingress"]).iter();
     let mut all: Vec<&str> =
@@ -172,12 +178,13 @@ pub(crate) fn condition<'a>(object: &'a Value, r#type: &str) -> Option<&'a Value
     conditions::find(conditions::of(&object["status"]), r#type)
 }
 
-/// Whether a condition is `True`.
+/// Whether the object has a condition of the given type with the status `True`.
 pub(crate) fn is_condition_true(object: &Value, r#type: &str) -> bool {
     condition(object, r#type).is_some_and(|condition| condition["status"] == "True")
 }
 
-/// Two text fields of a reference as `first/second`, such as `kind/name`.
+/// Joins two string fields of a reference with a slash. For example, the fields `kind` and `name`
+/// give `Deployment/web`.
 pub(crate) fn join_fields_with_slash(reference: &Value, first: &str, second: &str) -> String {
     format!("{}/{}", text_or(&reference[first], ""), text_or(&reference[second], ""))
 }

@@ -1,4 +1,5 @@
-//! Columns of the kinds that create pods from a template.
+//! The `kubectl get` columns that are shared by the kinds that create pods from a template, such as
+//! Deployment and Job.
 
 use serde_json::{Value, json};
 
@@ -11,8 +12,8 @@ pub(crate) const IMAGES: Column =
     Column::wide("Images", "Images of the containers in the template.");
 pub(crate) const SELECTOR: Column = Column::wide("Selector", "Labels that the pods have.");
 
-/// Columns of a kind with a pod template: name, its own, age, and the cells that
-/// [`with_template`] adds.
+/// Builds the list of columns for a kind with a pod template. The list has the name, the kind's own
+/// columns, the age, and the columns whose cells [`append_template_cells`] adds.
 macro_rules! templated {
     ($($own:expr),+ $(,)?) => {
         &[
@@ -28,12 +29,14 @@ macro_rules! templated {
 
 pub(crate) use templated;
 
-/// Adds the cells for containers, images and selector of a `spec` with a template.
+/// Appends the cells for the container names, the images and the selector to a row. `spec` is the
+/// spec of a kind with a pod template.
 pub(crate) fn append_template_cells(cells: Vec<Value>, spec: &Value) -> Vec<Value> {
     append_template_cells_with_selector(cells, spec, format_selector(&spec["selector"]))
 }
 
-/// As [`with_template`], with a `selector` that is text already.
+/// Appends the same cells as [`append_template_cells`], but takes a selector that is already
+/// formatted as text.
 pub(crate) fn append_template_cells_with_selector(
     mut cells: Vec<Value>,
     spec: &Value,
@@ -44,7 +47,7 @@ pub(crate) fn append_template_cells_with_selector(
     cells
 }
 
-/// Names and images of the containers of a pod template.
+/// Returns the names and the images of a pod template's containers, as two comma-separated lists.
 pub(crate) fn container_names_and_images(template: &Value) -> (String, String) {
     let all = items(&template["spec"]["containers"]);
     let join = |field: &str| {

@@ -1,4 +1,4 @@
-//! Tests over all kinds.
+//! Tests that check the `kubectl get` printers of all kinds.
 
 use serde_json::json;
 

@@ -1,10 +1,10 @@
-//! Ages, as short as people read them.
+//! Formats durations in the short form that `kubectl get` shows in its `AGE` column.
 
 use jiff::Timestamp;
 use serde_json::Value;
 
-/// Writes a duration with one or two units: `5s`, `2m30s`, `3h`, `8d`, `2y5d`.
-/// The longer it is, the coarser.
+/// Formats a duration with one or two units, such as `5s`, `2m30s`, `3h`, `8d` or `2y5d`. Longer
+/// durations are shown with less precision.
 pub fn human_duration(seconds: i64) -> String {
     let minutes = seconds / 60;
     let hours = seconds / 3600;
@@ -14,7 +14,8 @@ pub fn human_duration(seconds: i64) -> String {
         small => format!("{large}{large_unit}{small}{small_unit}"),
     };
     match seconds {
-        // Clocks of two machines differ a little.
+        // The clocks of two machines can differ a little, so -1 second is shown as `0s`. An earlier
+        // value is invalid.
         ..-1 => "<invalid>".to_owned(),
         -1 => "0s".to_owned(),
         0..120 => format!("{seconds}s"),
@@ -29,7 +30,8 @@ pub fn human_duration(seconds: i64) -> String {
     }
 }
 
-/// Time since a timestamp of an object; `<unknown>` where there is none.
+/// Formats the time that has passed since the timestamp `time`. Returns `<unknown>` if the
+/// timestamp is missing or malformed.
 pub(crate) fn format_time_since(time: &Value, now: Timestamp) -> String {
     match time.as_str().and_then(crate::meta::parse_time) {
         Some(time) => human_duration(now.duration_since(time).as_secs_f64().floor() as i64),
@@ -37,7 +39,7 @@ pub(crate) fn format_time_since(time: &Value, now: Timestamp) -> String {
     }
 }
 
-/// Time since the object was created.
+/// Returns the cell for the `AGE` column, which shows the time since the object was created.
 pub(crate) fn age(object: &Value, now: Timestamp) -> Value {
     format_time_since(&object["metadata"]["creationTimestamp"], now).into()
 }

@@ -1,4 +1,4 @@
-//! Rules for conditions of the standard type, `meta/v1`.
+//! Validation of status conditions that use the standard `Condition` type of `meta/v1`.
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 
@@ -6,13 +6,14 @@ use crate::field::{Errors, Path};
 use crate::validation::lists::{reject_duplicate_keys, validate_each};
 use crate::validation::meta::label_key;
 
-/// Values of a condition's `status`.
+/// The allowed values of a condition's `status`.
 pub(crate) const STATUSES: &[&str] = &["False", "True", "Unknown"];
 
-/// Go's zero time in Unix seconds. Decoding writes it for a missing time.
+/// The zero value of Go's time type, in Unix seconds. Decoding an object sets a missing timestamp
+/// to this value.
 pub(crate) const UNSET_TIME: i64 = -62_135_596_800;
 
-/// Checks a list of conditions.
+/// Checks each status condition in a list, and rejects conditions that repeat a type.
 pub(crate) fn validate_standard_conditions(
     errors: &mut Errors,
     conditions: &[Condition],

@@ -1,11 +1,12 @@
-//! A number of pods, or a share of them: `maxUnavailable: 25%`.
+//! Validation of fields that contain either a number of pods or a percentage, such as
+//! `maxUnavailable: 25%`.
 
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
 use super::names;
 use crate::field::{Errors, Path, json};
 
-/// Checks a number of pods, or a share of them.
+/// Checks that `value` is a non-negative number or a percentage such as `25%`.
 pub(crate) fn validate_count_or_percent(errors: &mut Errors, value: &IntOrString, path: &Path<'_>) {
     match value {
         IntOrString::Int(count) => errors.non_negative(path, *count),
@@ -13,7 +14,7 @@ pub(crate) fn validate_count_or_percent(errors: &mut Errors, value: &IntOrString
     }
 }
 
-/// Refuses a share of more than all pods.
+/// Rejects a percentage above 100%.
 pub(crate) fn reject_above_100_percent(errors: &mut Errors, value: &IntOrString, path: &Path<'_>) {
     if parse_percentage(value).is_some_and(|percent| percent > 100) {
         errors.invalid(path, json(value), "must not be greater than 100%");
@@ -25,7 +26,8 @@ pub(crate) fn is_zero_count_or_percent(value: &IntOrString) -> bool {
     *value == IntOrString::Int(0) || parse_percentage(value) == Some(0)
 }
 
-/// The number in `25%`.
+/// Returns the number in a percentage, for example 25 for `25%`. Returns `None` if `value` is not a
+/// percentage.
 fn parse_percentage(value: &IntOrString) -> Option<i64> {
     match value {
         IntOrString::Int(_) => None,

@@ -1,4 +1,4 @@
-//! Rules for lists: limits, duplicates and wildcards.
+//! Helper functions that validate lists: their items, their length, duplicates and wildcards.
 
 use std::collections::HashSet;
 use std::hash::Hash;
@@ -7,7 +7,7 @@ use serde::Serialize;
 
 use crate::field::{Errors, Path, json};
 
-/// Checks each item at its own path.
+/// Calls `check` for each item of a list, and passes the item's field path, such as `ports[0]`.
 pub(crate) fn validate_each<'a, T>(
     errors: &mut Errors,
     items: &'a [T],
@@ -19,7 +19,8 @@ pub(crate) fn validate_each<'a, T>(
     }
 }
 
-/// As [`each`], but refuses more than `max` items without reading them.
+/// Calls `check` for each item, like [`validate_each`]. If the list has more than `max` items,
+/// rejects the list without checking the items.
 pub(crate) fn validate_bounded_list<'a, T>(
     errors: &mut Errors,
     max: usize,
@@ -33,7 +34,9 @@ pub(crate) fn validate_bounded_list<'a, T>(
     validate_each(errors, items, path, check);
 }
 
-/// Refuses items that repeat a key. The error names the item, or its `field`.
+/// Rejects each list item whose key equals the key of an earlier item. `keys` contains one key for
+/// each item. The error is reported at the item's `field` if that is given, and otherwise at the
+/// item itself.
 pub(crate) fn reject_duplicate_keys<K: Hash + Eq + Serialize>(
     errors: &mut Errors,
     keys: impl IntoIterator<Item = K>,
@@ -53,7 +56,8 @@ pub(crate) fn reject_duplicate_keys<K: Hash + Eq + Serialize>(
     }
 }
 
-/// Refuses values beside `*`. Returns whether the list has that wildcard.
+/// Rejects a list that contains the wildcard `*` together with other values. Returns whether the
+/// list contains the wildcard.
 pub(crate) fn reject_values_beside_wildcard(
     errors: &mut Errors,
     values: &[String],

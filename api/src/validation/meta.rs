@@ -1,4 +1,4 @@
-//! Rules of `metadata`, which every kind shares, and of label selectors.
+//! Validation of label selectors, and of the `metadata` that objects of every kind have.
 
 use std::collections::{BTreeMap, HashSet};
 
@@ -11,31 +11,32 @@ use super::lists::validate_each;
 use super::names::{self, NameRule};
 use crate::field::{Errors, FieldError, Path, json, list, text};
 
-/// All annotations of an object together.
+/// The maximum total size of all annotation keys and values of one object.
 const ANNOTATIONS_MAX_BYTES: usize = 256 * 1024;
 
-/// Requirements of a kind for the metadata of its objects.
+/// The rules for the name and namespace of a kind's objects.
 #[derive(Clone, Copy)]
 pub struct MetaRules {
-    /// Whether its objects live in a namespace.
+    /// Whether objects of this kind belong to a namespace.
     pub namespaced: bool,
-    /// The rule for its names.
+    /// The function that checks the names of this kind's objects.
     pub name: NameRule,
 }
 
 impl MetaRules {
-    /// A kind within namespaces.
+    /// Returns the rules for a kind whose objects belong to a namespace.
     pub const fn namespaced(name: NameRule) -> Self {
         MetaRules { namespaced: true, name }
     }
 
-    /// A kind of the whole cluster.
+    /// Returns the rules for a cluster-scoped kind, whose objects have no namespace.
     pub const fn cluster(name: NameRule) -> Self {
         MetaRules { namespaced: false, name }
     }
 }
 
-/// Checks a new object: its metadata first, then by `validate_kind` what its kind demands.
+/// Checks the metadata of a new object, and then calls `validate_kind` for the rules of the
+/// object's kind. Returns all errors.
 pub fn check_create(
     meta: &ObjectMeta,
     rules: MetaRules,
@@ -47,8 +48,8 @@ pub fn check_create(
     errors.into_vec()
 }
 
-/// Checks an update: the metadata of the `new` and the `old` object first, then
-/// by `validate_kind` what their kind demands.
+/// Checks the change from the `old` to the `new` metadata of an object, and then calls
+/// `validate_kind` for the rules of the object's kind. Returns all errors.
 pub fn check_update(
     new: &ObjectMeta,
     old: &ObjectMeta,
@@ -60,17 +61,19 @@ pub fn check_update(
     errors.into_vec()
 }
 
-/// Checks a new object of a kind that has no rules of its own.
+/// Checks only the metadata of a new object. This is used for kinds that have no specific rules.
 pub fn generic_create(meta: &ObjectMeta, rules: MetaRules) -> Vec<FieldError> {
     check_create(meta, rules, |_| {})
 }
 
-/// Checks an update of a kind that has no rules of its own.
+/// Checks only the metadata of an updated object. This is used for kinds that have no specific
+/// rules.
 pub fn generic_update(new: &ObjectMeta, old: &ObjectMeta) -> Vec<FieldError> {
     check_update(new, old, |_| {})
 }
 
-/// A `generateName` has been turned into a name before.
+/// Checks the metadata of a new object. If the object uses `generateName`, its name must already
+/// have been generated.
 pub(crate) fn validate_new_metadata(errors: &mut Errors, meta: &ObjectMeta, rules: MetaRules) {
     let path = Path::root("metadata");
     let name = text(&meta.name);
@@ -126,7 +129,8 @@ fn validate_metadata_update(errors: &mut Errors, new: &ObjectMeta, old: &ObjectM
     validate_common_metadata(errors, new, &path);
 }
 
-/// Checks the metadata of a pod template, where names play no part.
+/// Checks the labels and annotations of a pod template. The template's name is not checked, because
+/// it is not used.
 pub fn template_meta(errors: &mut Errors, meta: Option<&ObjectMeta>, path: &Path<'_>) {
     if let Some(meta) = meta {
         labels(errors, meta.labels.as_ref(), &path.child("labels"));
@@ -134,7 +138,8 @@ pub fn template_meta(errors: &mut Errors, meta: Option<&ObjectMeta>, path: &Path
     }
 }
 
-/// Checks the metadata of a claim template, which has only labels and annotations.
+/// Checks the metadata of a PersistentVolumeClaim template, which may contain only labels and
+/// annotations.
 pub(crate) fn validate_claim_template_metadata(
     errors: &mut Errors,
     meta: Option<&ObjectMeta>,
@@ -164,7 +169,7 @@ pub fn labels(errors: &mut Errors, labels: Option<&BTreeMap<String, String>>, pa
     }
 }
 
-/// Checks one label key.
+/// Checks that a label key has the format `[prefix/]name`.
 pub fn label_key(errors: &mut Errors, key: &str, path: &Path<'_>) {
     errors.format(path, key, names::qualified_name);
 }
@@ -176,7 +181,7 @@ fn validate_annotations(
 ) {
     let mut total_bytes = 0;
     for (key, value) in annotations.into_iter().flatten() {
-        // Unlike in labels, upper case is fine in the prefix.
+        // Unlike a label key, an annotation key may have upper-case letters in its prefix.
         errors.invalid_each(path, key, names::qualified_name(&key.to_lowercase()));
         total_bytes += key.len() + value.len();
     }
@@ -217,7 +222,8 @@ fn validate_owner_references(errors: &mut Errors, owners: &[OwnerReference], pat
     }
 }
 
-/// Checks finalizers: qualified names, those without a domain being known.
+/// Checks a list of finalizers. Each finalizer must be a qualified name. Only the standard
+/// finalizers, such as `kubernetes`, may omit the domain prefix.
 pub fn finalizers(errors: &mut Errors, finalizers: &[String], path: &Path<'_>) {
     validate_finalizer_names(errors, finalizers, path);
     for finalizer in finalizers.iter().filter(|name| lacks_required_domain(name)) {
@@ -228,11 +234,13 @@ pub fn finalizers(errors: &mut Errors, finalizers: &[String], path: &Path<'_>) {
 const MISSING_DOMAIN_MESSAGE: &str =
     "name is neither a standard finalizer name nor is it fully qualified";
 
+/// Whether a finalizer has no domain prefix, although it is not one of the standard finalizers.
 fn lacks_required_domain(finalizer: &str) -> bool {
     !finalizer.contains('/') && !matches!(finalizer, "kubernetes" | "orphan" | "foregroundDeletion")
 }
 
-/// Refuses finalizers without a domain, on the built-in kinds where upstream does.
+/// Rejects finalizers that lack a domain prefix. Kubernetes does not apply this rule to all
+/// built-in kinds, so the same kinds are exempt here.
 pub(crate) fn validate_finalizer_domains(
     errors: &mut Errors,
     meta: &ObjectMeta,
@@ -257,7 +265,8 @@ pub(crate) fn validate_finalizer_domains(
     }
 }
 
-/// Warnings about the finalizers without a domain that a custom object gains.
+/// Returns a warning for each finalizer that a write adds to a custom resource, if that finalizer
+/// lacks a domain prefix. At most 100 warnings are returned.
 pub fn finalizer_warnings(object: &Value, old: &Value) -> Vec<String> {
     let old_finalizers: HashSet<&str> = crate::meta::finalizers(old).collect();
     let added = crate::meta::finalizers(object).filter(|name| !old_finalizers.contains(name));
@@ -300,13 +309,14 @@ fn reject_new_finalizers(errors: &mut Errors, new: &ObjectMeta, old: &ObjectMeta
     }
 }
 
-/// Whether a selector selects everything.
+/// Whether a label selector has no requirements, and therefore matches every object.
 pub fn selector_is_empty(selector: &LabelSelector) -> bool {
     selector.match_labels.as_ref().is_none_or(BTreeMap::is_empty)
         && list(&selector.match_expressions).is_empty()
 }
 
-/// Checks a label selector.
+/// Checks the `matchLabels` and `matchExpressions` of a label selector. A missing selector is
+/// valid.
 pub fn label_selector(errors: &mut Errors, selector: Option<&LabelSelector>, path: &Path<'_>) {
     let Some(selector) = selector else { return };
     labels(errors, selector.match_labels.as_ref(), &path.child("matchLabels"));
@@ -328,7 +338,8 @@ fn validate_selector_requirement(
     }
 }
 
-/// Checks the operator of a set-based requirement, and that it has values if it needs them.
+/// Checks the operator of a set-based selector requirement. `In` and `NotIn` need values, and
+/// `Exists` and `DoesNotExist` may not have values.
 pub(crate) fn validate_set_based_operator(
     errors: &mut Errors,
     operator: &str,
@@ -349,7 +360,8 @@ pub(crate) fn validate_set_based_operator(
     }
 }
 
-/// Whether labels satisfy a selector. An invalid operator matches nothing.
+/// Whether `labels` satisfy all requirements of `selector`. A requirement with an invalid operator
+/// is never satisfied.
 pub fn selector_matches(selector: &LabelSelector, labels: &BTreeMap<String, String>) -> bool {
     let has_label = |(key, value): (&String, &String)| labels.get(key) == Some(value);
     let is_satisfied = |requirement: &LabelSelectorRequirement| {

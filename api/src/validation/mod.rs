@@ -1,10 +1,10 @@
-//! Validation rules that kinds share, with upstream's messages.
+//! Validation rules that many kinds share. The error messages are the same as in Kubernetes.
 //!
-//! [`meta::check_create`] and [`meta::check_update`] check the metadata of an
-//! object and then run the rules of its kind. Kinds without rules of their own use
-//! [`generic_create`] and [`generic_update`]. [`names`] has the formats of names.
+//! [`meta::check_create`] and [`meta::check_update`] check the metadata of an object, and then run
+//! the rules of the object's kind. A kind without specific rules uses [`generic_create`] and
+//! [`generic_update`]. The module [`names`] checks the formats of names.
 //!
-//! Rules that need other objects, such as quotas, are admission plug-ins.
+//! Rules that need to read other objects, such as quotas, are implemented as admission plug-ins.
 
 pub(crate) mod condition;
 pub(crate) mod count;

@@ -1,22 +1,25 @@
-//! Formats of names and other short strings. Each function returns the messages
-//! of the rules that the value breaks, in upstream's words, since users and
-//! scripts read them; none when it is valid.
+//! Checks for the formats of names and other short strings.
+//!
+//! Each check returns one error message for each rule that the value breaks, and an empty list if
+//! the value is valid. The messages are the same as in Kubernetes, because users and scripts read
+//! them.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-/// A rule for the names of a kind. With `prefix` the value is a `generateName`,
-/// which may end in a dash.
+/// A function that checks the name of an object and returns the error messages. If `prefix` is
+/// true, the value is a `generateName`, which may end with a dash.
 pub type NameRule = fn(name: &str, prefix: bool) -> Vec<String>;
 
 const LABEL_MAX_BYTES: usize = 63;
 const SUBDOMAIN_MAX_BYTES: usize = 253;
 
-/// The message that a value is longer than `max`.
+/// Returns the error message for a value that is longer than `max` bytes.
 pub fn too_long(max: usize) -> String {
     format!("must be no more than {max} bytes")
 }
 
-/// A message with examples and the regular expression that states the format.
+/// Builds the error message for an invalid format, including examples of valid values and the
+/// format's regular expression.
 fn invalid_format_message(message: &str, regex: &str, examples: &[&str]) -> String {
     let examples: Vec<String> = examples.iter().map(|example| format!("'{example}', ")).collect();
     format!("{message} (e.g. {}regex used for validation is '{regex}')", examples.join(" or "))
@@ -26,7 +29,8 @@ fn length_errors(value: &str, max: usize) -> Vec<String> {
     if value.len() > max { vec![too_long(max)] } else { Vec::new() }
 }
 
-/// Whether `value` starts and ends with an `is_allowed` byte and has only those and `inner_only` bytes.
+/// Whether `is_allowed` accepts every byte of `value`. The bytes in `inner_only` are accepted too,
+/// except as the first or last byte. An empty value never matches.
 pub(crate) fn has_only_allowed_bytes(
     value: &str,
     is_allowed: impl Fn(u8) -> bool,
@@ -43,17 +47,19 @@ pub(crate) fn is_lowercase_or_digit(byte: u8) -> bool {
     byte.is_ascii_lowercase() || byte.is_ascii_digit()
 }
 
-/// `[a-z0-9]([-a-z0-9]*[a-z0-9])?`
+/// Whether `value` matches the regular expression of a DNS label, `[a-z0-9]([-a-z0-9]*[a-z0-9])?`.
 fn matches_dns_label_pattern(value: &str) -> bool {
     has_only_allowed_bytes(value, is_lowercase_or_digit, b"-")
 }
 
-/// `([A-Za-z0-9][-A-Za-z0-9_.]*)?[A-Za-z0-9]`
+/// Whether `value` matches the regular expression for the name part of a qualified name,
+/// `([A-Za-z0-9][-A-Za-z0-9_.]*)?[A-Za-z0-9]`.
 fn matches_qualified_name_pattern(value: &str) -> bool {
     has_only_allowed_bytes(value, |byte| byte.is_ascii_alphanumeric(), b"-_.")
 }
 
-/// A DNS label as RFC 1123 has it: 63 characters of `a-z`, `0-9` and `-`.
+/// Checks that `value` is an RFC 1123 DNS label, which has at most 63 characters from `a-z`, `0-9`
+/// and `-`. Returns the error messages.
 pub fn dns1123_label(value: &str) -> Vec<String> {
     let mut messages = length_errors(value, LABEL_MAX_BYTES);
     if value.contains('.') && dns1123_subdomain(value).is_empty() {
@@ -69,7 +75,8 @@ pub fn dns1123_label(value: &str) -> Vec<String> {
     messages
 }
 
-/// DNS labels joined by dots, 253 characters at most.
+/// Checks that `value` consists of DNS labels joined by dots, and has at most 253 characters.
+/// Returns the error messages.
 pub fn dns1123_subdomain(value: &str) -> Vec<String> {
     let mut messages = length_errors(value, SUBDOMAIN_MAX_BYTES);
     if !value.split('.').all(matches_dns_label_pattern) {
@@ -83,7 +90,8 @@ pub fn dns1123_subdomain(value: &str) -> Vec<String> {
     messages
 }
 
-/// A DNS label as RFC 1035 has it: it starts with a letter.
+/// Checks that `value` is an RFC 1035 DNS label, which must start with a letter. Returns the error
+/// messages.
 pub fn dns1035_label(value: &str) -> Vec<String> {
     let mut messages = length_errors(value, LABEL_MAX_BYTES);
     if !matches_dns_label_pattern(value)
@@ -99,7 +107,8 @@ pub fn dns1035_label(value: &str) -> Vec<String> {
     messages
 }
 
-/// A subdomain whose first label may be `*`.
+/// Checks that `value` is `*.` followed by a DNS subdomain, as in `*.example.com`. Returns the
+/// error messages.
 pub fn wildcard_subdomain(value: &str) -> Vec<String> {
     let mut messages = length_errors(value, SUBDOMAIN_MAX_BYTES);
     let subdomain = value.strip_prefix("*.");
@@ -115,7 +124,8 @@ pub fn wildcard_subdomain(value: &str) -> Vec<String> {
     messages
 }
 
-/// A label key and the like: `[prefix/]name`.
+/// Checks that `value` has the format `[prefix/]name`, which label keys and similar identifiers
+/// use. Returns the error messages.
 pub fn qualified_name(value: &str) -> Vec<String> {
     const CHARACTERS_MESSAGE: &str = "must consist of alphanumeric characters, '-', '_' or '.', and must \
                               start and end with an alphanumeric character";
@@ -159,7 +169,8 @@ pub fn qualified_name(value: &str) -> Vec<String> {
     messages
 }
 
-/// A domain and a path below it, such as `example.com/team/controller`.
+/// Checks that `value` is a domain followed by a path, such as `example.com/team/controller`.
+/// Returns the error messages.
 pub fn domain_prefixed(value: &str) -> Vec<String> {
     match value.split_once('/') {
         Some((domain, path)) if !domain.is_empty() && !path.is_empty() => {
@@ -179,7 +190,7 @@ pub fn domain_prefixed(value: &str) -> Vec<String> {
     }
 }
 
-/// The value of a label; may be empty.
+/// Checks the format of a label's value, and returns the error messages. An empty value is valid.
 pub fn label_value(value: &str) -> Vec<String> {
     let mut messages = length_errors(value, LABEL_MAX_BYTES);
     if !value.is_empty() && !matches_qualified_name_pattern(value) {
@@ -193,7 +204,8 @@ pub fn label_value(value: &str) -> Vec<String> {
     messages
 }
 
-/// A key of a ConfigMap or Secret: it has to serve as a file name.
+/// Checks a key of a ConfigMap or Secret, and returns the error messages. The key must be usable as
+/// a file name.
 pub fn config_key(value: &str) -> Vec<String> {
     let mut messages = length_errors(value, SUBDOMAIN_MAX_BYTES);
     let allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-._".contains(&byte);
@@ -213,7 +225,8 @@ pub fn config_key(value: &str) -> Vec<String> {
     messages
 }
 
-/// The name of an environment variable: printable ASCII without `=`.
+/// Checks that the name of an environment variable consists of printable ASCII characters other
+/// than `=`. Returns the error messages.
 pub fn env_var_name(value: &str) -> Vec<String> {
     if value.is_empty() {
         return vec!["environment variable name must not be empty".to_owned()];
@@ -228,7 +241,7 @@ pub fn env_var_name(value: &str) -> Vec<String> {
     ]
 }
 
-/// A name that stands in a URL path.
+/// Checks that `value` can be used as one segment of a URL path. Returns the error messages.
 pub fn path_segment(value: &str) -> Vec<String> {
     match value {
         "." => return vec!["may not be '.'".to_owned()],
@@ -242,7 +255,8 @@ pub fn path_segment(value: &str) -> Vec<String> {
         .collect()
 }
 
-/// The name of a port: 15 characters with a letter among them.
+/// Checks the name of a port, and returns the error messages. The name may have at most 15
+/// characters, and must contain a letter.
 pub fn port_name(value: &str) -> Vec<String> {
     let mut messages = length_errors(value, 15);
     if value.is_empty() || !value.bytes().all(|byte| is_lowercase_or_digit(byte) || byte == b'-') {
@@ -262,12 +276,12 @@ pub fn port_name(value: &str) -> Vec<String> {
     messages
 }
 
-/// A port number.
+/// Checks that `value` is a port number from 1 to 65535. Returns the error messages.
 pub fn port_number(value: i64) -> Vec<String> {
     range_errors(value, 1, 65535)
 }
 
-/// A user or group id.
+/// Checks that `value` is a valid user ID or group ID. Returns the error messages.
 pub fn id(value: i64) -> Vec<String> {
     range_errors(value, 0, i64::from(i32::MAX))
 }
@@ -279,7 +293,7 @@ fn range_errors(value: i64, min: i64, max: i64) -> Vec<String> {
     vec![format!("must be between {min} and {max}, inclusive")]
 }
 
-/// An IP address of either family.
+/// Checks that `value` is an IPv4 or IPv6 address. Returns the error messages.
 pub fn ip(value: &str) -> Vec<String> {
     if value.parse::<IpAddr>().is_ok() {
         return Vec::new();
@@ -287,7 +301,8 @@ pub fn ip(value: &str) -> Vec<String> {
     vec!["must be a valid IP address, (e.g. 10.9.8.7 or 2001:db8::ffff)".to_owned()]
 }
 
-/// An address with a prefix length.
+/// Checks that `value` is an IP address with a prefix length, such as `10.0.0.0/8`. Returns the
+/// error messages.
 pub fn cidr(value: &str) -> Vec<String> {
     if parse_cidr(value).is_some() {
         return Vec::new();
@@ -295,7 +310,8 @@ pub fn cidr(value: &str) -> Vec<String> {
     vec!["must be a valid CIDR value, (e.g. 10.9.8.0/24 or 2001:db8::/64)".to_owned()]
 }
 
-/// The network address and prefix length of a CIDR, host bits cleared.
+/// Parses a CIDR into its network address and prefix length. The host bits of the address are set
+/// to zero. Returns `None` if the CIDR is malformed.
 pub fn parse_cidr(value: &str) -> Option<(IpAddr, u8)> {
     let (address, length) = value.split_once('/')?;
     if length.starts_with('+') || (length.len() > 1 && length.starts_with('0')) {
@@ -315,7 +331,7 @@ pub fn parse_cidr(value: &str) -> Option<(IpAddr, u8)> {
     }
 }
 
-/// Whether a list of addresses or CIDRs has at most one of each IP family.
+/// Whether a list of IP addresses or CIDRs has at most one IPv4 entry and at most one IPv6 entry.
 pub(crate) fn has_at_most_one_per_ip_family(addresses: &[impl AsRef<str>]) -> bool {
     match addresses {
         [] | [_] => true,
@@ -324,7 +340,7 @@ pub(crate) fn has_at_most_one_per_ip_family(addresses: &[impl AsRef<str>]) -> bo
     }
 }
 
-/// A percentage such as `25%`.
+/// Checks that `value` is a percentage such as `25%`. Returns the error messages.
 pub fn percent(value: &str) -> Vec<String> {
     let digits = value.strip_suffix('%').unwrap_or_default();
     if !digits.is_empty() && digits.bytes().all(|byte| byte.is_ascii_digit()) {
@@ -337,7 +353,7 @@ pub fn percent(value: &str) -> Vec<String> {
     )]
 }
 
-/// The name of an HTTP header.
+/// Checks the name of an HTTP header, and returns the error messages.
 pub fn http_header_name(value: &str) -> Vec<String> {
     if !value.is_empty() && value.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-') {
         return Vec::new();
@@ -349,7 +365,8 @@ pub fn http_header_name(value: &str) -> Vec<String> {
     )]
 }
 
-/// Replaces a trailing dash, which a name prefix may have, by a letter.
+/// If `prefix` is true, replaces a trailing dash with a letter. A `generateName` prefix may end
+/// with a dash, and this lets the prefix pass the check for complete names.
 fn mask_trailing_dash(name: &str, prefix: bool) -> std::borrow::Cow<'_, str> {
     match name.strip_suffix('-') {
         Some(stem) if prefix && name.len() > 1 => format!("{stem}a").into(),
@@ -357,22 +374,26 @@ fn mask_trailing_dash(name: &str, prefix: bool) -> std::borrow::Cow<'_, str> {
     }
 }
 
-/// Names of most kinds: a DNS subdomain.
+/// Checks that an object's name is a DNS subdomain, as most kinds require. Returns the error
+/// messages.
 pub fn subdomain_name(name: &str, prefix: bool) -> Vec<String> {
     dns1123_subdomain(&mask_trailing_dash(name, prefix))
 }
 
-/// Names of namespaces and the like: a DNS label.
+/// Checks that an object's name is a DNS label, as Namespaces and some other kinds require. Returns
+/// the error messages.
 pub fn label_name(name: &str, prefix: bool) -> Vec<String> {
     dns1123_label(&mask_trailing_dash(name, prefix))
 }
 
-/// Names of services: a DNS label that starts with a letter.
+/// Checks that a Service's name is a DNS label that starts with a letter. Returns the error
+/// messages.
 pub fn service_name(name: &str, prefix: bool) -> Vec<String> {
     dns1035_label(&mask_trailing_dash(name, prefix))
 }
 
-/// Names of RBAC kinds: whatever fits in a URL path.
+/// Checks only that an object's name can be used in a URL path, which is the rule for RBAC objects.
+/// Returns the error messages.
 pub fn path_segment_name(name: &str, _prefix: bool) -> Vec<String> {
     path_segment(name)
 }

@@ -1,17 +1,21 @@
-//! Validation ratcheting: an update answers only for the errors that it adds.
+//! Validation ratcheting, which rejects an update only for the errors that the update introduces.
 //!
-//! A stored object may break a rule that is newer than the object. Its errors are
-//! those of an update that changes nothing, and each of them excuses one equal error.
+//! A stored object may break a rule that was added after the object was stored. To find such
+//! existing errors, the caller validates an update that changes nothing. Each existing error then
+//! cancels one equal error of the real update.
 //!
-//! This asks two things of a kind. A rule about a change is silent without one. And no
-//! rule is skipped because of an error that a stored object may have.
+//! For this to work, the validation of a kind must meet two conditions:
+//!
+//! - A rule about changes must report nothing if nothing has changed.
+//! - No rule may be skipped because of an error that a stored object could have.
 
 use std::collections::HashMap;
 use std::hash::Hash;
 
 use crate::field::FieldError;
 
-/// The `errors` of an update without those of the `stored_errors` object.
+/// Returns the `errors` of an update, except for the errors that the stored object already has.
+/// `stored_errors` computes those existing errors, and is called only if the update has errors.
 pub(crate) fn drop_existing_errors(
     mut errors: Vec<FieldError>,
     stored_errors: impl FnOnce() -> Vec<FieldError>,
@@ -34,8 +38,10 @@ pub(crate) fn drop_existing_errors(
     errors
 }
 
-/// Identifies an error across an update. Indexes are left out, because items shift. So is
-/// a value that is an object, because its other fields may change.
+/// Returns a key that is equal for the same error before and after an update.
+///
+/// The key omits list indexes, because an update can move items. It also omits the invalid value if
+/// that value is an object, because the object's other fields may change.
 fn comparison_key(error: &FieldError) -> impl Eq + Hash + use<> {
     let steps = error.field.split(['[', ']']).filter(|step| step.parse::<usize>().is_err());
     let value = (!error.value.is_object()).then(|| error.value.to_string());

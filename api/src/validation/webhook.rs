@@ -1,4 +1,5 @@
-//! Addresses and review versions of admission webhooks and conversion webhooks.
+//! Validation that admission webhooks and conversion webhooks share. It covers a webhook's address
+//! and the review versions that the webhook supports.
 
 use std::collections::HashSet;
 
@@ -8,7 +9,8 @@ use crate::field::{Errors, Path, json, text};
 use crate::validation::lists::validate_each;
 use crate::validation::names;
 
-/// Checks the address of a webhook.
+/// Checks the `clientConfig` of a webhook, which must contain either a URL or a reference to a
+/// Service.
 pub(crate) fn validate_webhook_client_config(
     errors: &mut Errors,
     client: &WebhookClientConfig,
@@ -23,7 +25,8 @@ pub(crate) fn validate_webhook_client_config(
     }
 }
 
-/// Checks the versions of the review that a webhook understands.
+/// Checks the list of AdmissionReview or ConversionReview versions that a webhook supports. The
+/// list must include `v1` or `v1beta1`.
 pub(crate) fn validate_review_versions(errors: &mut Errors, versions: &[String], path: &Path<'_>) {
     if versions.is_empty() {
         return errors.required(path, "must specify one of v1, v1beta1");
@@ -56,7 +59,7 @@ fn validate_service_reference(errors: &mut Errors, service: &ServiceReference, p
     let Some(relative_path) = url_path.strip_prefix('/') else {
         return errors.invalid(&path, url_path, "must start with a '/'");
     };
-    // One error is enough, as each repeats the whole path.
+    // Report only the first invalid segment, because each error would repeat the whole URL path.
     let mut segments =
         relative_path.strip_suffix('/').unwrap_or(relative_path).split('/').enumerate();
     let first_error = segments.find_map(|(index, segment)| match segment {

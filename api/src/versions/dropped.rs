@@ -1,10 +1,10 @@
-//! Group versions that Kubernetes has dropped, and the current kinds that replace
-//! theirs.
+//! The list of API group versions that Kubernetes has dropped, with the current kind that replaces
+//! each of their kinds.
 //!
-//! The releases of deprecation and removal come from the types of `k8s.io/api`,
-//! and for older versions from the changelogs. Kinds without a replacement are in
-//! [`super::without_successor`]. Left out: alpha versions that were off by default and
-//! that no released chart used.
+//! The releases in which a version was deprecated and removed come from the types in the Go module
+//! `k8s.io/api`. For older versions, they come from Kubernetes' changelogs. Kinds without a
+//! replacement are in [`super::without_successor`]. The list leaves out alpha versions that were
+//! off by default and that no released Helm chart used.
 
 use std::ops::Range;
 
@@ -16,33 +16,38 @@ use super::convert::{
 };
 use crate::field::FieldError;
 
-/// A dropped group version with kinds that were removed in the same release.
+/// A dropped API group version, with those of its kinds that Kubernetes removed in the same
+/// release.
 pub(super) struct DroppedVersion {
     pub(super) group: &'static str,
     pub(super) version: &'static str,
-    /// Release that deprecated it.
+    /// The Kubernetes release that deprecated these kinds, such as `v1.16`.
     pub(super) deprecated: &'static str,
-    /// Release that removed it.
+    /// The Kubernetes release that removed these kinds, such as `v1.22`.
     pub(super) removed: &'static str,
     pub(super) kinds: &'static [SuccessorKind],
 }
 
-/// Current version of a dropped kind, and the conversions between the two.
+/// The current kind that replaces a dropped kind, and the conversions between the two kinds.
 pub(super) struct SuccessorKind {
     pub(super) group: &'static str,
     pub(super) version: &'static str,
     pub(super) plural: &'static str,
-    /// Kind, plural and singular of the dropped version, if they differ.
+    /// The kind, plural and singular name in the dropped version. `None` if they are the same as
+    /// the current names.
     pub(super) old_names: Option<(&'static str, &'static str, &'static str)>,
-    /// Whether the names or places of fields differ from the current kind.
+    /// Whether the dropped version has fields with other names, or in other places, than the
+    /// current kind.
     pub(super) reshaped: bool,
     pub(super) to_current: fn(&mut Value),
     pub(super) from_current: fn(&mut Value),
-    /// Whether the dropped version accepted objects with this error.
+    /// Returns whether the dropped version accepted objects that have the given validation error in
+    /// the current version.
     pub(super) allows: fn(&FieldError) -> bool,
 }
 
-/// A group version that was deprecated in the first of `releases`, and removed at their end.
+/// Describes a dropped group version, so far without kinds. Kubernetes deprecated the version in
+/// `releases.start`, and removed it in `releases.end`.
 const fn dropped_version(
     group: &'static str,
     version: &'static str,
@@ -57,7 +62,8 @@ impl DroppedVersion {
     }
 }
 
-/// A kind that is the same in both versions.
+/// Describes a successor in version `v1` that has the same fields as the dropped kind, so that no
+/// conversion is needed.
 const fn with_same_fields(group: &'static str, plural: &'static str) -> SuccessorKind {
     SuccessorKind {
         group,
@@ -71,7 +77,7 @@ const fn with_same_fields(group: &'static str, plural: &'static str) -> Successo
     }
 }
 
-/// A kind with differing fields.
+/// Describes a successor in version `v1` whose fields differ from the fields of the dropped kind.
 const fn with_different_fields(
     group: &'static str,
     plural: &'static str,
@@ -87,7 +93,8 @@ fn allows_no_error(_: &FieldError) -> bool {
     false
 }
 
-/// A workload of a version with a default selector.
+/// Describes the successor of a workload kind whose dropped version had a default for
+/// `spec.selector`.
 const fn workload_successor(plural: &'static str) -> SuccessorKind {
     SuccessorKind {
         to_current: workloads::to_v1,

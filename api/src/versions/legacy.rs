@@ -1,14 +1,14 @@
-//! Catalogue entries for dropped group versions. Each is a view of the kind that
-//! replaces it.
+//! Builds the catalogue entries for the API group versions that Kubernetes has dropped. Each entry
+//! is a view of the current kind that replaces the dropped kind.
 //!
-//! They have no categories, so that `kubectl get all` shows an object once, and come
-//! last in the catalogue, so that clients prefer the current groups.
+//! These entries have no categories, so that `kubectl get all` shows each object only once. They
+//! come last in the catalogue, so that clients prefer the current groups.
 
 use super::dropped::{DROPPED_VERSIONS, DroppedVersion, SuccessorKind};
 use crate::catalogue::{Legacy, Outline, Resource, Subresource};
 
-/// Entries for the dropped versions of the kinds in `current`. They are made once
-/// and live as long as the program.
+/// Builds the catalogue entries for the dropped versions of the kinds in `current`. The entries are
+/// built once, and their memory is kept until the process exits.
 pub(crate) fn dropped_version_entries(current: &[Resource]) -> Vec<Resource> {
     let mut entries = Vec::new();
     for dropped in DROPPED_VERSIONS {
@@ -24,7 +24,8 @@ pub(crate) fn dropped_version_entries(current: &[Resource]) -> Vec<Resource> {
     entries
 }
 
-/// The outlines of [`entries`].
+/// Like [`dropped_version_entries`], but builds the [`Outline`] of each entry, which is the form
+/// that clients use.
 pub(crate) fn dropped_version_outlines(current: &[Outline]) -> Vec<Outline> {
     let dropped_kinds = DROPPED_VERSIONS
         .iter()
@@ -106,7 +107,8 @@ mod tests {
 
     use super::DROPPED_VERSIONS;
 
-    /// Kinds of `k8s.io/api` that a current kind replaces, by group version.
+    /// The dropped kinds of the Go module `k8s.io/api` that have a current replacement, listed by
+    /// API group and version.
     const KINDS: &[(&str, &str, &[&str])] = &[
         (
             "admissionregistration.k8s.io",

@@ -1,8 +1,10 @@
-//! API versions and kinds that Kubernetes has dropped and old manifests still use.
+//! Support for old API versions and kinds. Kubernetes has dropped them, but old manifests still use
+//! them.
 //!
-//! `dropped` lists the group versions with their replacements, `legacy` makes
-//! catalogue entries from that list, and `convert` rewrites objects between
-//! versions. `without_successor` has the kinds without a replacement.
+//! - `dropped` lists the dropped group versions and their replacements.
+//! - `legacy` builds catalogue entries from that list.
+//! - `convert` converts objects between versions.
+//! - `without_successor` contains the dropped kinds that have no replacement.
 
 pub(crate) mod convert;
 mod dropped;

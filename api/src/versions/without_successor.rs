@@ -1,8 +1,10 @@
-//! Kinds that Kubernetes has dropped without a replacement. Old charts still create
-//! such objects and fail if the server refuses them. The server stores them and
-//! warns that they have no effect.
+//! The kinds that Kubernetes has dropped without a replacement, such as PodSecurityPolicy.
 //!
-//! There are no generated types for these kinds, so their shapes validate them.
+//! Old Helm charts still create such objects, and fail if the API server rejects them. The API
+//! server therefore stores these objects, and warns that they have no effect.
+//!
+//! There are no generated Rust types for these kinds, so their objects are checked against a
+//! [`Shape`] instead.
 
 use std::collections::BTreeMap;
 
@@ -46,9 +48,10 @@ pub(crate) const ENTRIES: &[Resource] = &[
     },
 ];
 
-/// Behaviour of a kind without a generated type.
+/// The behaviour of a dropped kind that has no generated Rust type. Its objects are only checked
+/// against a shape and stored.
 struct StoreOnlyBehaviour {
-    /// Name of the shape.
+    /// The name of the shape that lists the kind's fields and their types.
     shape: &'static str,
 }
 
@@ -106,14 +109,15 @@ impl Behaviour for StoreOnlyBehaviour {
     }
 }
 
-/// Schema definitions of metadata, which all kinds of a document share.
+/// Returns the schema definitions for `ObjectMeta`. All kinds in one OpenAPI document share these
+/// definitions.
 fn metadata_definitions() -> BTreeMap<String, Value> {
     skiff_codec::schemas::definitions(["io.k8s.apimachinery.pkg.apis.meta.v1.ObjectMeta"])
         .into_iter()
         .collect()
 }
 
-/// JSON schema of a type. Adds the types that it refers to to the definitions.
+/// Builds the JSON schema of a struct. The schemas of nested structs are added to `definitions`.
 fn schema_of_struct(shape: &'static Struct, definitions: &mut BTreeMap<String, Value>) -> Value {
     let mut properties = Map::new();
     for field in &shape.fields {
@@ -141,7 +145,7 @@ fn schema_of_shape(shape: Shape, definitions: &mut BTreeMap<String, Value>) -> V
         Shape::Int64 => json!({"type": "integer", "format": "int64"}),
         Shape::Number => json!({"type": "number", "format": "double"}),
         Shape::IntOrString => json!({"type": "string", "format": "int-or-string"}),
-        // `kubectl explain` fails on a schema that says nothing.
+        // Use the type `object`, because `kubectl explain` fails on an empty schema.
         Shape::Any | Shape::Open(_) => json!({"type": "object"}),
         Shape::List(element) => {
             json!({"type": "array", "items": schema_of_element(element, definitions)})
@@ -152,7 +156,8 @@ fn schema_of_shape(shape: Shape, definitions: &mut BTreeMap<String, Value>) -> V
         Shape::Struct(shape) => {
             let name = shape.full_name();
             if !definitions.contains_key(&name) {
-                // First, for types that refer to themselves.
+                // Insert a placeholder first, so that a type that refers to itself does not cause
+                // endless recursion.
                 definitions.insert(name.clone(), Value::Null);
                 let schema = schema_of_struct(shape, definitions);
                 definitions.insert(name.clone(), schema);

@@ -1,11 +1,11 @@
-//! Warnings about non-canonical IP addresses and CIDRs, which upstream plans to
-//! refuse.
+//! Warnings about IP addresses and CIDRs that are not in canonical form. Kubernetes plans to reject
+//! such values.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use super::Warnings;
 
-/// Warns about an address that is not in canonical form.
+/// Adds a warning if an IP address is not in canonical form.
 pub(super) fn check_ip_address(warnings: &mut Warnings, path: &str, value: &str) {
     let canonical_form = match value.parse() {
         Ok(IpAddr::V4(_)) => return,
@@ -26,7 +26,8 @@ pub(super) fn check_ip_address(warnings: &mut Warnings, path: &str, value: &str)
     warnings.add_for_field(path, &warning);
 }
 
-/// Warns about a CIDR that is not in canonical form.
+/// Adds a warning if a CIDR is not in canonical form, or if its address has bits set beyond the
+/// prefix length.
 pub(super) fn check_cidr(warnings: &mut Warnings, path: &str, value: &str) {
     let Some((address, length)) = value.split_once('/') else { return };
     let Ok(length) = length.parse::<u32>() else { return };
@@ -77,8 +78,8 @@ fn check_canonical_ipv6(
     }
 }
 
-/// Parses addresses such as `010.0.0.1`, which some programs read as decimal and
-/// some as octal.
+/// Parses an IPv4 address that may have leading zeros, such as `010.0.0.1`, as decimal numbers.
+/// Such addresses are ambiguous, because some software reads the numbers as octal.
 fn parse_ipv4_with_leading_zeros(value: &str) -> Option<Ipv4Addr> {
     let parts = value.split('.').map(|part| part.parse::<u8>().ok());
     let parts: [u8; 4] = parts.collect::<Option<Vec<u8>>>()?.try_into().ok()?;

@@ -9,7 +9,8 @@ use crate::custom::format::Format;
 use crate::custom::nested;
 use crate::untyped::{items, text};
 
-/// Warns about formats of strings that validation does not know, and so does not check.
+/// Warns about each `format` of a string in a CRD's schemas that Skiff does not know. Values with
+/// an unknown format are not validated against that format.
 pub(crate) fn custom_resource_definition(definition: &Value, warnings: &mut Warnings) {
     let versions = items(&definition["spec"]["versions"]).iter();
 

@@ -5,7 +5,8 @@ use serde_json::Value;
 use super::{Warnings, address, items_with_paths};
 use crate::untyped::text;
 
-/// Upstream's message about a deprecated node label.
+/// Returns Kubernetes' warning text for a deprecated node label, or `None` if the label is not
+/// deprecated.
 pub(super) fn deprecated_label_warning(label: &str) -> Option<&'static str> {
     Some(match label {
         "beta.kubernetes.io/arch" => r#"deprecated since v1.14; use "kubernetes.io/arch" instead"#,
@@ -30,7 +31,7 @@ pub(super) fn deprecated_label_warning(label: &str) -> Option<&'static str> {
     })
 }
 
-/// Warns about deprecated labels in a map of labels.
+/// Warns about each deprecated node label among the keys of a label map, such as `nodeSelector`.
 pub(super) fn check_label_map(warnings: &mut Warnings, path: &str, labels: &Value) {
     for label in labels.as_object().into_iter().flat_map(|labels| labels.keys()) {
         if let Some(warning) = deprecated_label_warning(label) {
@@ -39,7 +40,7 @@ pub(super) fn check_label_map(warnings: &mut Warnings, path: &str, labels: &Valu
     }
 }
 
-/// Warns about deprecated labels in a list of expressions.
+/// Warns about each deprecated node label that a list of match expressions uses as a key.
 pub(super) fn check_match_expressions(warnings: &mut Warnings, path: &str, list: &Value) {
     for (expression_path, expression) in items_with_paths(list, path) {
         let label = text(&expression["key"]);
@@ -50,7 +51,7 @@ pub(super) fn check_match_expressions(warnings: &mut Warnings, path: &str, list:
     }
 }
 
-/// Warns about the terms of a node selector.
+/// Warns about deprecated node labels in the terms of a node selector.
 pub(super) fn check_node_selector_terms(warnings: &mut Warnings, path: &str, list: &Value) {
     for (term_path, term) in items_with_paths(list, path) {
         check_match_expressions(
@@ -61,12 +62,12 @@ pub(super) fn check_node_selector_terms(warnings: &mut Warnings, path: &str, lis
     }
 }
 
-/// Warnings about a RuntimeClass.
+/// Warns about deprecated node labels in a RuntimeClass's node selector.
 pub fn runtime_class(class: &Value, warnings: &mut Warnings) {
     check_label_map(warnings, "scheduling.nodeSelector", &class["scheduling"]["nodeSelector"]);
 }
 
-/// Warnings about a StorageClass.
+/// Warns about deprecated node labels in a StorageClass's `allowedTopologies`.
 pub fn storage_class(class: &Value, warnings: &mut Warnings) {
     for (topology_path, topology) in
         items_with_paths(&class["allowedTopologies"], "allowedTopologies")
@@ -82,7 +83,7 @@ pub fn storage_class(class: &Value, warnings: &mut Warnings) {
     }
 }
 
-/// Warnings about a CSIStorageCapacity.
+/// Warns about deprecated node labels in a CSIStorageCapacity's `nodeTopology`.
 pub fn csi_storage_capacity(capacity: &Value, warnings: &mut Warnings) {
     let topology = &capacity["nodeTopology"];
     check_match_expressions(
@@ -93,7 +94,7 @@ pub fn csi_storage_capacity(capacity: &Value, warnings: &mut Warnings) {
     check_label_map(warnings, "nodeTopology.matchLabels", &topology["matchLabels"]);
 }
 
-/// Warnings about a Node.
+/// Warns about deprecated fields and non-canonical pod CIDRs in a Node.
 pub fn node(node: &Value, warnings: &mut Warnings) {
     if node["spec"].get("configSource").is_some() {
         warnings.add_for_field("spec.configSource", "the feature is removed");

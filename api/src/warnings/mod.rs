@@ -1,10 +1,10 @@
-//! Warnings about valid objects with deprecated fields, probable mistakes, or fields
-//! without effect.
+//! Warnings about objects that are valid, but have deprecated fields, probable mistakes, or fields
+//! that have no effect in Skiff.
 //!
-//! The catalogue names the function for each kind. These functions read
-//! defaulted, valid objects as JSON, since most writes cause no warning and then
-//! cost only a few look-ups. Messages are upstream's, because users search for
-//! them.
+//! Each kind's catalogue entry specifies the function that produces the kind's warnings. These
+//! functions get valid objects whose defaults are set. They read the objects as JSON, because most
+//! writes cause no warning and then cost only a few look-ups. If Kubernetes has the same warning,
+//! Skiff uses the same text, because users search for it.
 
 mod address;
 mod definition;
@@ -39,7 +39,8 @@ pub(crate) use self::workload::{daemon_set, stateful_set};
 /// Maximum number of warnings in a response.
 const MAX_WARNINGS: usize = 100;
 
-/// Kinds whose updates get only new warnings.
+/// The kinds for which an update reports only those warnings that the stored object did not already
+/// cause.
 const KINDS_WARNED_ONCE: &[&str] = &[
     "CSIDriver",
     "CustomResourceDefinition",
@@ -50,25 +51,26 @@ const KINDS_WARNED_ONCE: &[&str] = &[
     "ServiceAccount",
 ];
 
-/// Adds the warnings about an object.
+/// A function that inspects an object of one kind, and adds its warnings to a [`Warnings`] list.
 pub type Warn = fn(&Value, &mut Warnings);
 
-/// The warnings about one object, the first hundred of them.
+/// Collects the warnings about one object. Only the first hundred warnings are kept.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Warnings(Vec<String>);
 
 impl Warnings {
-    /// Runs a kind's function on an object and returns the warnings.
+    /// Runs the warning function `warn` on an object, and returns the warnings.
     pub fn about(object: &Value, warn: Warn) -> Vec<String> {
         let mut warnings = Self::default();
         warn(object, &mut warnings);
         warnings.0
     }
 
-    /// All warnings about a create or an update of a built-in kind.
+    /// Returns all warnings about a create or an update of an object of a built-in kind.
     ///
-    /// An update repeats those of the `old` object only if it changes more than the
-    /// metadata, and only for the kinds for which upstream does.
+    /// An update repeats the warnings that the `old` object already caused only if it changes more
+    /// than the metadata and the status. For some kinds, such as Pod, an update never repeats
+    /// warnings, as in Kubernetes.
     pub fn about_write(kind: &Resource, object: &Value, old: Option<&Value>) -> Vec<String> {
         let all_warnings_about = |object| {
             let mut warnings = Self::default();
@@ -94,7 +96,8 @@ impl Warnings {
         warnings
     }
 
-    /// The fields and values without effect that a write adds to a custom object.
+    /// Returns the warnings about fields and values of a custom resource that have no effect.
+    /// Warnings that the `old` object already caused are left out.
     pub fn about_custom_write(object: &Value, old: Option<&Value>) -> Vec<String> {
         Self::new_since_old_object(object, old, |object, warnings| {
             own_keys::check_custom_resource(object, warnings);
@@ -102,11 +105,13 @@ impl Warnings {
         })
     }
 
-    /// The fields without effect that a write of `ephemeralcontainers` adds to a pod.
+    /// Returns the warnings for a write to a pod's subresource `ephemeralcontainers`. They are
+    /// about newly added fields that have no effect.
     pub fn about_ephemeral_containers(pod: &Value, old: Option<&Value>) -> Vec<String> {
         Self::new_since_old_object(pod, old, without_effect::check_ephemeral_containers)
     }
 
+    /// Returns the warnings that `warn` reports for `object`, but not for the `old` object.
     fn new_since_old_object(object: &Value, old: Option<&Value>, warn: Warn) -> Vec<String> {
         let already_reported = old.map(|old| Self::about(old, warn)).unwrap_or_default();
         Self::about(object, warn)
@@ -121,12 +126,13 @@ impl Warnings {
         }
     }
 
-    /// Warns about the field at a path.
+    /// Adds a warning about the field at `path`, in the form `path: warning`.
     fn add_for_field(&mut self, path: &str, warning: &str) {
         self.add(format!("{path}: {warning}"));
     }
 
-    /// Warns about fractions of a byte.
+    /// Adds a warning if the quantity of `resource` in `amounts` is not a whole number of bytes,
+    /// such as `400m`.
     fn check_whole_bytes(&mut self, path: &str, amounts: &Value, resource: &str) {
         let Some(text) = amounts[resource].as_str() else { return };
         let millis = text.parse::<Quantity>().map_or(0, Quantity::millis);
@@ -136,7 +142,8 @@ impl Warnings {
         }
     }
 
-    /// Warns about annotations without effect.
+    /// Adds a warning for each annotation in `deprecated` that the object has. Each entry of
+    /// `deprecated` is a key with its warning text.
     fn check_deprecated_annotations(
         &mut self,
         path: &str,
@@ -151,13 +158,14 @@ impl Warnings {
     }
 }
 
-/// Whether two objects differ in nothing but metadata and status.
+/// Returns whether two objects are equal in all fields except `metadata` and `status`.
 fn is_same_except_metadata_and_status(old: &Value, new: &Value) -> bool {
     let mut fields = [old, new].into_iter().filter_map(Value::as_object).flat_map(|map| map.keys());
     fields.all(|field| matches!(field.as_str(), "metadata" | "status") || old[field] == new[field])
 }
 
-/// The items of a list that may be missing, with their paths.
+/// Iterates over the items of a JSON list, each with its field path, such as `spec.volumes[0]`. A
+/// missing list counts as empty.
 fn items_with_paths<'a>(
     list: &'a Value,
     path: &str,

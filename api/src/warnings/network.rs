@@ -7,7 +7,7 @@ use super::{Warnings, address, items_with_paths};
 use crate::catalogue;
 use crate::untyped::text;
 
-/// Warnings about a Service.
+/// Warns about deprecated settings, ignored fields and non-canonical IP addresses in a Service.
 pub fn service(service: &Value, warnings: &mut Warnings) {
     let spec = &service["spec"];
     if has_annotation(service, "service.kubernetes.io/topology-aware-hints") {
@@ -53,7 +53,8 @@ pub fn service(service: &Value, warnings: &mut Warnings) {
     }
 }
 
-/// Warnings about Endpoints that no controller manages.
+/// Warns about non-canonical IP addresses in an Endpoints object, unless a controller manages the
+/// object.
 pub fn endpoints(endpoints: &Value, warnings: &mut Warnings) {
     if !text(&endpoints["metadata"]["labels"]["endpoints.kubernetes.io/managed-by"]).is_empty() {
         return;
@@ -73,7 +74,8 @@ pub fn endpoints(endpoints: &Value, warnings: &mut Warnings) {
     }
 }
 
-/// Warnings about an EndpointSlice that no controller manages.
+/// Warns about the deprecated address type `FQDN` and about non-canonical IP addresses in an
+/// EndpointSlice. Addresses are not checked if a built-in controller manages the slice.
 pub fn endpoint_slice(slice: &Value, warnings: &mut Warnings) {
     let labels = &slice["metadata"]["labels"];
     let managed_by = text(&labels["endpointslice.kubernetes.io/managed-by"]);
@@ -92,7 +94,8 @@ pub fn endpoint_slice(slice: &Value, warnings: &mut Warnings) {
     }
 }
 
-/// Warnings about an Ingress.
+/// Warns if an Ingress selects its class with the deprecated annotation instead of
+/// `spec.ingressClassName`.
 pub fn ingress(ingress: &Value, warnings: &mut Warnings) {
     const CLASS: &str = "kubernetes.io/ingress.class";
     if has_annotation(ingress, CLASS) && ingress["spec"].get("ingressClassName").is_none() {
@@ -102,7 +105,7 @@ pub fn ingress(ingress: &Value, warnings: &mut Warnings) {
     }
 }
 
-/// Warnings about a NetworkPolicy.
+/// Warns about ambiguous and non-canonical CIDRs in a NetworkPolicy.
 pub fn network_policy(policy: &Value, warnings: &mut Warnings) {
     for (direction, peers) in [("ingress", "from"), ("egress", "to")] {
         for (rule_path, rule) in
@@ -130,7 +133,8 @@ pub fn network_policy(policy: &Value, warnings: &mut Warnings) {
     }
 }
 
-/// Warnings about a ServiceAccount.
+/// Warns if a ServiceAccount has the deprecated annotation
+/// `kubernetes.io/enforce-mountable-secrets`.
 pub fn service_account(account: &Value, warnings: &mut Warnings) {
     let deprecated = [(
         "kubernetes.io/enforce-mountable-secrets",
@@ -139,8 +143,8 @@ pub fn service_account(account: &Value, warnings: &mut Warnings) {
     warnings.check_deprecated_annotations("", account, &deprecated);
 }
 
-/// Warnings about an APIService that names a service for a group version of the cluster
-/// itself.
+/// Warns if an APIService refers to a Service for a group version that the API server serves
+/// itself. Requests are not forwarded to that Service.
 pub fn api_service(service: &Value, warnings: &mut Warnings) {
     let spec = &service["spec"];
     let group = text(&spec["group"]);

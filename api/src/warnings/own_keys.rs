@@ -1,7 +1,9 @@
-//! Warnings about values of Skiff's own labels and annotations that Skiff does not understand.
+//! Warns if one of Skiff's own labels or annotations has a value that Skiff does not understand, or
+//! is in the wrong place.
 //!
-//! The code that reads such a key compares its value with exact words. Any other value is valid
-//! in Kubernetes, so without a warning `skiff.dev/mesh=true` would silently protect nothing.
+//! The code that reads such a key compares its value with exact words, but Kubernetes accepts any
+//! value. Without a warning, a mistake such as `skiff.dev/mesh=true` would go unnoticed, and the
+//! mesh would protect nothing.
 //!
 //! Left out: keys whose value is a name or a list, and keys that only Skiff's components use.
 
@@ -13,23 +15,23 @@ use crate::field::Path;
 use crate::gateway::{self, authority};
 use crate::{mesh, meta, node, volume};
 
-/// The map that a key belongs in.
+/// The map of an object in which one of Skiff's keys must be set.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum KeyLocation {
     Label,
     Annotation,
-    /// `tls.options` of a listener.
+    /// The map `tls.options` of a listener in a Gateway or ListenerSet.
     TlsOption,
 }
 
-/// One of Skiff's keys that has a fixed set of values.
+/// A label, annotation or TLS option that Skiff defines, and that has a fixed set of valid values.
 struct SkiffKey {
     name: &'static str,
     location: KeyLocation,
     /// The kinds on which Skiff reads the key.
     kinds: &'static [&'static str],
     accepted_values: &'static [&'static str],
-    /// What happens with any other value.
+    /// The part of the warning that explains what happens if the key has any other value.
     effect_of_other_values: &'static str,
 }
 
@@ -118,7 +120,8 @@ const SKIFF_KEYS: &[SkiffKey] = &[
 const WORKLOADS: &[&str] =
     &["DaemonSet", "Deployment", "Job", "ReplicaSet", "ReplicationController", "StatefulSet"];
 
-/// The kinds that contain a template, the template's field, and the kind that is made from it.
+/// The places where objects contain templates. Each row has the kinds that contain the template,
+/// the template's field path, and the kind of the objects that are created from the template.
 const TEMPLATES: &[(&[&str], &str, &str)] = &[
     (WORKLOADS, "spec.template", "Pod"),
     (&["CronJob"], "spec.jobTemplate.spec.template", "Pod"),
@@ -127,12 +130,14 @@ const TEMPLATES: &[(&[&str], &str, &str)] = &[
     (&["Pod"], "spec.volumes[].ephemeral.volumeClaimTemplate", "PersistentVolumeClaim"),
 ];
 
-/// Warns about Skiff's keys in an object, and in the templates that the object contains.
+/// Warns about Skiff's labels and annotations that have an unknown value or are in the wrong place.
+/// Checks both the object and the templates that it contains.
 pub(super) fn check_skiff_keys(kind: &str, object: &Value, warnings: &mut Warnings) {
     check_object(kind, object, None, warnings);
 }
 
-/// Warns about a custom object, if its kind is one of the Gateway API.
+/// Checks Skiff's keys in a custom resource of the Gateway API. Other custom resources are not
+/// checked.
 pub(super) fn check_custom_resource(object: &Value, warnings: &mut Warnings) {
     if let Some(gvk) = meta::gvk(object)
         && gvk.group == gateway::GROUP
@@ -141,7 +146,8 @@ pub(super) fn check_custom_resource(object: &Value, warnings: &mut Warnings) {
     }
 }
 
-/// Checks a whole object, or the template at `path`.
+/// Checks Skiff's keys in `object` and in its templates. `path` is `None` for a whole object, or
+/// the field path if `object` is itself a template.
 fn check_object(kind: &str, object: &Value, path: Option<&Path<'_>>, warnings: &mut Warnings) {
     for key in SKIFF_KEYS.iter().filter(|key| key.kinds.contains(&kind)) {
         key.check_value_and_location(object, path, warnings);
@@ -156,7 +162,8 @@ fn check_object(kind: &str, object: &Value, path: Option<&Path<'_>>, warnings: &
     }
 }
 
-/// `kubectl label deployment` is a likely mistake, because pods do not inherit that label.
+/// Warns if a workload has the mesh label, but its pod template does not. This is a likely mistake
+/// after `kubectl label deployment`, because pods do not inherit the workload's labels.
 fn check_mesh_label(
     workload: &Value,
     template: &Value,
@@ -172,7 +179,7 @@ fn check_mesh_label(
 }
 
 impl KeyLocation {
-    /// The field of the map.
+    /// Returns the field path of the map, such as `metadata.labels`.
     fn field_path(self) -> &'static str {
         match self {
             Self::Label => "metadata.labels",
@@ -228,7 +235,7 @@ impl SkiffKey {
         ))
     }
 
-    /// The accepted values, such as `"true" or "false"`.
+    /// Formats the accepted values for a warning, such as `"true" or "false"`.
     fn format_accepted_values(&self) -> String {
         let quoted = self.accepted_values.iter().map(|value| format!("{value:?}"));
         Vec::from_iter(quoted).join(" or ")

@@ -9,7 +9,7 @@ use super::{Warnings, address, items_with_paths, labels, storage, virtual_paths}
 use crate::untyped::text;
 use crate::validation::names;
 
-/// Pod annotations without effect.
+/// The old pod annotations that no longer have an effect, each with its warning text.
 const OLD_ANNOTATIONS: &[(&str, &str)] = &[
     (
         "scheduler.alpha.kubernetes.io/critical-pod",
@@ -30,10 +30,11 @@ const SECCOMP_ANNOTATION_WARNING: &str =
 const APPARMOR_ANNOTATION_WARNING: &str =
     r#"deprecated since v1.30; use the "appArmorProfile" field instead"#;
 
-/// Message about a missing selector.
+/// The warning for a pod affinity term or a topology spread constraint that has no `labelSelector`.
 const NO_SELECTOR_WARNING: &str = "a null labelSelector results in matching no pod";
 
-/// Warnings about a Pod.
+/// Warns about deprecated fields and probable mistakes in a Pod, including a name that is not a DNS
+/// label.
 pub fn pod(pod: &Value, warnings: &mut Warnings) {
     let problems = names::dns1123_label(text(&pod["metadata"]["name"]));
     if !problems.is_empty() {
@@ -46,8 +47,8 @@ pub fn pod(pod: &Value, warnings: &mut Warnings) {
     check_pod_or_template(warnings, "", pod);
 }
 
-/// Warns about the metadata and the spec of a pod. `path` is the path of the pod
-/// with a trailing dot.
+/// Warns about problems in the metadata and the spec of a pod or pod template. `path` is empty for
+/// a pod. For a template, `path` is the template's field path, followed by a dot.
 pub(super) fn check_pod_or_template(warnings: &mut Warnings, path: &str, pod: &Value) {
     let spec = &pod["spec"];
     let spec_path = format!("{path}spec");
@@ -98,7 +99,8 @@ pub(super) fn check_pod_or_template(warnings: &mut Warnings, path: &str, pod: &V
     }
 }
 
-/// Warns about deprecated node labels and missing selectors, which match nothing.
+/// Checks the fields that decide on which node a pod runs. Warns about deprecated node labels,
+/// invalid label values, and missing label selectors, which match no pods.
 fn check_scheduling_fields(warnings: &mut Warnings, spec_path: &str, spec: &Value) {
     labels::check_label_map(warnings, &format!("{spec_path}.nodeSelector"), &spec["nodeSelector"]);
     let affinity = &spec["affinity"];
@@ -220,7 +222,8 @@ fn check_byte_quantities(warnings: &mut Warnings, path: &str, amounts: &Value) {
     }
 }
 
-/// Warns about duplicate variables, unless the later one refers to the earlier.
+/// Warns about an environment variable that is defined twice, unless the later value extends the
+/// earlier value by using `$(NAME)`.
 fn check_duplicate_env_vars(warnings: &mut Warnings, path: &str, list: &Value) {
     let mut seen = HashSet::new();
     for (variable_path, variable) in items_with_paths(list, path) {
@@ -242,7 +245,7 @@ fn check_duplicate_env_vars(warnings: &mut Warnings, path: &str, list: &Value) {
     }
 }
 
-/// Warns about items with the same value of a field that should be unique.
+/// Warns about each item of a list that has the same value in `field` as an earlier item.
 fn check_duplicate_values(warnings: &mut Warnings, list: &Value, path: &str, field: &str) {
     let mut seen = HashSet::new();
     for (item_path, item) in items_with_paths(list, path) {

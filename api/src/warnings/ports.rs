@@ -7,22 +7,25 @@ use serde_json::Value;
 use super::{Warnings, items_with_paths};
 use crate::untyped::text;
 
-/// The ports so far, indexed by the properties that can conflict, so that each
-/// port is looked up and not compared with all earlier ones.
+/// The container ports of a pod that were checked so far. They are indexed by the properties that
+/// can conflict, so that a new port is looked up instead of being compared with all earlier ports.
+/// Each map's value is the field path of the first port with that key.
 #[derive(Default)]
 pub(super) struct SeenPorts<'a> {
+    /// The ports by container port, host IP and host port.
     by_full_definition: HashMap<(PortAndProtocol<'a>, &'a str, i64), String>,
     by_container_port: HashMap<PortAndProtocol<'a>, String>,
     without_host_port: HashMap<PortAndProtocol<'a>, String>,
+    /// The ports by container port, host port, and whether the host IP is empty.
     by_host_port: HashMap<(PortAndProtocol<'a>, i64, bool), String>,
     by_name: HashMap<&'a str, String>,
 }
 
-/// Number and protocol.
+/// A container port's number and protocol.
 type PortAndProtocol<'a> = (i64, &'a str);
 
 impl<'a> SeenPorts<'a> {
-    /// Adds a container's ports, and warns about conflicts.
+    /// Records a container's ports, and warns about each port that conflicts with an earlier port.
     pub(super) fn add_container_ports(
         &mut self,
         warnings: &mut Warnings,

@@ -5,7 +5,8 @@ use serde_json::Value;
 use super::Warnings;
 use crate::quantity::Quantity;
 
-/// Warns about a quota for requests that the quota for limits puts out of reach.
+/// Warns if a ResourceQuota allows more requests than limits for a resource. Pods could never use
+/// such a quota for requests completely.
 pub(crate) fn resource_quota(quota: &Value, warnings: &mut Warnings) {
     let hard_quota = |name: String| {
         let amount: Quantity = quota["spec"]["hard"][&name].as_str()?.parse().ok()?;

@@ -10,8 +10,8 @@ const STORAGE_CLASS_ANNOTATION: (&str, &str) = (
     r#"deprecated since v1.8; use "storageClassName" attribute instead"#,
 );
 
-/// Volume plug-ins that upstream has deprecated or removed. Their fields have
-/// the same names in pods and in persistent volumes.
+/// The volume plug-ins that Kubernetes has deprecated or removed, each with its warning text. A
+/// plug-in's field has the same name in a pod's volume and in a PersistentVolume.
 const DEPRECATED_PLUGINS: &[(&str, &str)] = &[
     ("cephfs", "deprecated in v1.28, non-functional in v1.31+"),
     ("flocker", "deprecated in v1.22, non-functional in v1.25+"),
@@ -24,10 +24,11 @@ const DEPRECATED_PLUGINS: &[(&str, &str)] = &[
     ("storageos", "deprecated in v1.22, non-functional in v1.25+"),
 ];
 
-/// Warns about a volume source with such a plug-in.
+/// Warns if a volume uses a deprecated or removed volume plug-in.
 pub(super) fn check_volume_plugin(warnings: &mut Warnings, path: &str, volume: &Value) {
     for (plugin, warning) in DEPRECATED_PLUGINS {
-        // Upstream spells one name differently, and omits two for PersistentVolumes.
+        // Match Kubernetes, which does not warn about `flocker` and `quobyte` in a
+        // PersistentVolume, and which spells `storageos` as `storageOS` in the warning.
         let is_omitted = path == "spec" && matches!(*plugin, "flocker" | "quobyte");
         if volume.get(plugin).is_some() && !is_omitted {
             let plugin = plugin.replace("storageos", "storageOS");
@@ -36,7 +37,8 @@ pub(super) fn check_volume_plugin(warnings: &mut Warnings, path: &str, volume: &
     }
 }
 
-/// Warnings about a PersistentVolume.
+/// Warns about deprecated annotations, settings, node labels and volume plug-ins in a
+/// PersistentVolume.
 pub fn persistent_volume(volume: &Value, warnings: &mut Warnings) {
     let mount_options = (
         "volume.beta.kubernetes.io/mount-options",
@@ -59,13 +61,14 @@ pub fn persistent_volume(volume: &Value, warnings: &mut Warnings) {
     check_volume_plugin(warnings, "spec", spec);
 }
 
-/// Warnings about a PersistentVolumeClaim.
+/// Warns about the deprecated storage class annotation and about fractional byte sizes in a
+/// PersistentVolumeClaim.
 pub fn persistent_volume_claim(claim: &Value, warnings: &mut Warnings) {
     warnings.check_deprecated_annotations("", claim, &[STORAGE_CLASS_ANNOTATION]);
     check_claim_spec(warnings, "spec", &claim["spec"]);
 }
 
-/// Warns about the spec of a claim.
+/// Warns if the storage request or limit in a claim's spec is not a whole number of bytes.
 pub(super) fn check_claim_spec(warnings: &mut Warnings, path: &str, spec: &Value) {
     for amounts in ["requests", "limits"] {
         let path = format!("{path}.resources.{amounts}");
@@ -73,7 +76,8 @@ pub(super) fn check_claim_spec(warnings: &mut Warnings, path: &str, spec: &Value
     }
 }
 
-/// Warnings about a CSIDriver.
+/// Warns if a CSIDriver requests tokens without setting `serviceAccountTokenInSecrets`, because the
+/// tokens could then appear in logs.
 pub(crate) fn csi_driver(driver: &Value, warnings: &mut Warnings) {
     let spec = &driver["spec"];
     if spec.get("tokenRequests").is_some() && spec.get("serviceAccountTokenInSecrets").is_none() {

@@ -1,4 +1,4 @@
-//! Tables of objects with and without warnings.
+//! Table-driven tests that check which objects cause which warnings.
 
 use serde_json::json;
 use skiff_test_needs::grows_linearly;
@@ -78,7 +78,7 @@ fn pods_with_probable_mistakes_get_warnings() {
     for (spec, expected) in cases {
         let object = json!({"metadata": {"name": "p"}, "spec": spec});
         assert_eq!(Warnings::about(&object, pod), [expected]);
-        // A template gets the same warnings with its own paths.
+        // A pod template causes the same warnings, but with paths below `spec.template`.
         let object = json!({"metadata": {"name": "d"}, "spec": {"template": {"spec": spec}}});
         let expected = expected.replace("spec.", "spec.template.spec.");
         assert_eq!(Warnings::about(&object, workload), [expected]);
@@ -205,7 +205,7 @@ fn ports_and_paths_are_checked_in_linear_time() {
         }});
         move || assert_eq!(Warnings::about(&object, pod), Vec::<String>::new())
     });
-    // The number of warnings is limited.
+    // Even if an object has a thousand mistakes, the number of warnings is limited.
     let same: Vec<_> = (0..1000).map(|_| json!({"name": "A", "value": ""})).collect();
     let object =
         json!({"metadata": {"name": "p"}, "spec": {"containers": [{"name": "c", "env": same}]}});

@@ -1,5 +1,5 @@
-//! Warnings about conflicting files in a volume: two keys with the same path, or
-//! a path below another file.
+//! Warns about files in a volume whose paths conflict. Either two files have the same path, or one
+//! file's path is below the path of another file.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -9,7 +9,8 @@ use serde_json::Value;
 use super::{Warnings, items_with_paths};
 use crate::untyped::text;
 
-/// Warns about conflicting files of a volume.
+/// Warns about files with conflicting paths in a ConfigMap, Secret, downward API or projected
+/// volume.
 pub(super) fn check_overlapping_paths(warnings: &mut Warnings, volume: &Value) {
     let name = text(&volume["name"]);
     for (kind, display_name) in
@@ -52,13 +53,14 @@ pub(super) fn check_overlapping_paths(warnings: &mut Warnings, volume: &Value) {
     }
 }
 
-/// The paths so far with the source of each. They are sorted, so that paths below
-/// another one are found without a scan.
+/// The file paths of a volume that were checked so far, each with a description of its source. The
+/// paths are sorted, so that the paths below a directory can be found without a scan.
 #[derive(Default)]
 struct SeenFiles<'a>(BTreeMap<&'a str, String>);
 
 impl<'a> SeenFiles<'a> {
-    /// Adds a file, and warns about the first conflict.
+    /// Records a file's path, and adds a warning if it conflicts with an earlier path. Only the
+    /// first conflict is reported.
     fn add_file(
         &mut self,
         warnings: &mut Warnings,
@@ -82,6 +84,8 @@ impl<'a> SeenFiles<'a> {
         self.0.entry(path).or_insert_with(|| source.to_owned());
     }
 
+    /// Returns an earlier path that is equal to `path`, above it or below it, together with that
+    /// path's source.
     fn find_conflicting_path(&self, path: &str) -> Option<(&str, &str)> {
         let path_and_parents =
             path.match_indices('/').map(|(index, _)| &path[..index]).chain([path]);

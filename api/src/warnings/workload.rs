@@ -7,24 +7,26 @@ use super::{Warnings, items_with_paths, storage};
 use crate::untyped::text;
 use crate::validation::names;
 
-/// An indexed Job beyond this number of completions and the parallelism below
-/// may lose track of failed indexes.
+/// An Indexed Job causes a warning if it has more completions than this number, and a parallelism
+/// above [`HIGH_PARALLELISM`]. If many indexes of such a Job fail, it may no longer be possible to
+/// track the completed indexes.
 const MANY_COMPLETIONS: i64 = 100_000;
 const HIGH_PARALLELISM: i64 = 10_000;
 
-/// Warnings about a workload that names its pods after itself and creates them
-/// from `spec.template`.
+/// Warns about problems in the name and in `spec.template` of a workload, such as a Deployment. The
+/// name is checked because it becomes part of the pods' names.
 pub fn workload(object: &Value, warnings: &mut Warnings) {
     check_name_is_dns_label(warnings, object);
     check_pod_or_template(warnings, "spec.template.", &object["spec"]["template"]);
 }
 
-/// Warnings about a DaemonSet.
+/// Warns about problems in a DaemonSet's pod template.
 pub(crate) fn daemon_set(object: &Value, warnings: &mut Warnings) {
     check_pod_or_template(warnings, "spec.template.", &object["spec"]["template"]);
 }
 
-/// Warnings about a StatefulSet.
+/// Warns about problems in a StatefulSet's pod template and claim templates, and about a negative
+/// `revisionHistoryLimit`.
 pub(crate) fn stateful_set(object: &Value, warnings: &mut Warnings) {
     let spec = &object["spec"];
     check_pod_or_template(warnings, "spec.template.", &spec["template"]);
@@ -40,18 +42,18 @@ pub(crate) fn stateful_set(object: &Value, warnings: &mut Warnings) {
     }
 }
 
-/// Warnings about a PodTemplate.
+/// Warns about problems in the pod template of a PodTemplate object.
 pub fn template(object: &Value, warnings: &mut Warnings) {
     check_pod_or_template(warnings, "template.", &object["template"]);
 }
 
-/// Warnings about a Job.
+/// Warns about problems in a Job's name, size and pod template.
 pub fn job(object: &Value, warnings: &mut Warnings) {
     check_name_is_dns_label(warnings, object);
     check_job_spec(warnings, "spec", &object["spec"]);
 }
 
-/// Warnings about a CronJob.
+/// Warns about problems in a CronJob's name and Job template.
 pub fn cron_job(object: &Value, warnings: &mut Warnings) {
     check_name_is_dns_label(warnings, object);
     check_job_spec(warnings, "spec.jobTemplate.spec", &object["spec"]["jobTemplate"]["spec"]);

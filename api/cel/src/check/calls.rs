@@ -1,4 +1,4 @@
-//! Calls of functions and operators.
+//! Checks the types and estimates the cost of calls of functions and operators.
 
 use std::sync::Arc;
 
@@ -12,7 +12,8 @@ use crate::run::Run;
 use crate::types::Type;
 use crate::value::Constant;
 
-/// Functions that are computed while compiling if their argument is a literal.
+/// The conversion functions. If the argument is a literal, as in `duration('1h')`, the conversion
+/// is done at compile time.
 const CONVERSIONS: [&str; 8] =
     ["bool", "bytes", "double", "duration", "int", "string", "timestamp", "uint"];
 
@@ -39,7 +40,8 @@ impl TypeChecker<'_> {
             }
             _ => {}
         }
-        // `sets.contains(a, b)` looks like a method of `sets`.
+        // A function in a namespace, such as `sets.contains(a, b)`, is parsed as a method call on
+        // `sets`. So first look for a function with the dotted name.
         if let Some(target) = target
             && !self.starts_with_macro_variable(target)
             && let Some(namespace) = target.qualified_name()
@@ -60,7 +62,8 @@ impl TypeChecker<'_> {
         )
     }
 
-    /// Finds the functions that take these arguments.
+    /// Checks the arguments of a call, and finds the overloads of the function `name` that accept
+    /// them.
     fn resolve_overloads<'x, 's: 'x>(
         &mut self,
         offset: usize,
@@ -97,7 +100,8 @@ impl TypeChecker<'_> {
                     candidates.push(function);
                 }
                 result_type = Some(match result_type {
-                    // Which one it is turns out at run time.
+                    // The matching overloads have different result types, so the type is known only
+                    // at run time.
                     Some(other) if other.to_string() != ty.to_string() => Type::Dyn,
                     _ => ty,
                 });
@@ -157,8 +161,10 @@ impl TypeChecker<'_> {
         )
     }
 
-    /// Checks a literal regular expression, and computes conversions of literals. Their
-    /// mistakes are found here, not when an object arrives.
+    /// Processes the literal arguments of a call at compile time, so that their errors are found
+    /// before any object is validated. A literal regular expression is parsed and replaced in
+    /// `nodes`. A conversion of a literal is computed, and only in that case is a constant
+    /// returned.
     fn precompute_literal_arguments(
         &mut self,
         name: &str,
@@ -185,7 +191,8 @@ impl TypeChecker<'_> {
             return None;
         }
         let function = self.env.functions_named(name).next()?;
-        // Long texts are converted when the expression runs, at its cost.
+        // Use a low cost limit here. If a long string exceeds it, the conversion is left for run
+        // time, where it counts against the expression's cost.
         match (function.body)(&mut Run::new(1_000), &[constant.as_value()]) {
             Ok(value) => Constant::from_value(&value),
             Err(err) if matches!(name, "duration" | "timestamp") && !err.is_limit() => {
@@ -215,7 +222,7 @@ impl TypeChecker<'_> {
         let ty = match (true_type, false_type) {
             (Type::Dyn, _) | (_, Type::Dyn) => Type::Dyn,
             (Type::Null, other) => other.clone(),
-            // An empty list has the type of the other one.
+            // An empty list has no item type, so it takes the type of the other branch.
             (Type::List(item), other) if matches!(**item, Type::Dyn) => other.clone(),
             (ty, _) => ty.clone(),
         };
@@ -298,7 +305,8 @@ impl TypeChecker<'_> {
                 &[target.operand, other.operand],
             );
         }
-        // `optional.none()` takes the type of what replaces it.
+        // `optional.none()` has no known inner type, so the result gets the type of the fallback
+        // argument.
         let ty = if matches!(inner, Type::Dyn) { other.operand.ty.clone() } else { wanted };
         let cost = target.operand.cost.plus(other.operand.cost).plus(Range::exactly(1));
         let operands = Box::new([target.node, other.node]);

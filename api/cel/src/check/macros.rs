@@ -1,7 +1,9 @@
-//! Macros: `has`, and those that go through lists, maps and optionals.
+//! Checks the types and estimates the cost of macros: `has`, and the macros that process lists,
+//! maps and optionals.
 //!
-//! Upstream expands them to loops over an accumulator. Their cost estimates follow that
-//! expansion: reading the accumulator costs 1, as does each operator on it.
+//! Kubernetes expands a macro such as `all` into a loop that collects its result in an accumulator
+//! variable. The cost estimates here follow that expansion. Reading the accumulator costs 1, and so
+//! does each operator that is applied to it.
 
 use super::{CheckedExpr, MacroVariable, TypeChecker, computed_expr};
 use crate::ast::{Expr, ExprKind};
@@ -12,7 +14,7 @@ use crate::program::{FieldSelection, LoopKind, LoopMacro, Node, OptionalMapMacro
 use crate::types::{DeclKind, MAP_KEY_DECL, Type};
 
 impl TypeChecker<'_> {
-    /// Checks a macro; `None` if this is a call of a function.
+    /// Checks a call of a macro. Returns `None` if the call refers to an ordinary function instead.
     pub(super) fn check_if_macro(
         &mut self,
         expr: &Expr<'_>,
@@ -115,7 +117,7 @@ impl TypeChecker<'_> {
         let ty = match (kind, &body.operand.ty) {
             (LoopKind::All | LoopKind::Exists | LoopKind::ExistsOne, _) => Type::Bool,
             (LoopKind::Map, ty) => Type::list(ty.clone()),
-            // Of a map, `filter` returns the keys.
+            // If `filter` is applied to a map, it returns a list of the map's keys.
             (LoopKind::Filter, _) => Type::list(key_ty),
             (LoopKind::SortBy, _) => collection.operand.ty.clone(),
             (LoopKind::TransformMap, ty) => Type::map(key_ty, ty.clone()),
@@ -141,7 +143,8 @@ impl TypeChecker<'_> {
         result
     }
 
-    /// An expression that has to be true or false.
+    /// Checks an expression that is used as a condition, and reports an error if its type is not
+    /// `bool`.
     fn check_condition(&mut self, expr: &Expr<'_>) -> CheckedExpr {
         let condition = self.check_expr(expr);
         if !Type::Bool.accepts(&condition.operand.ty) {
@@ -151,15 +154,17 @@ impl TypeChecker<'_> {
         condition
     }
 
-    /// Variables for the elements of a list or map. Alone, the first is the item of a list
-    /// or the key of a map; of two, it is the index or the key.
+    /// Returns the variables that a macro declares for each element of a list or map. A single
+    /// variable is the item of a list, or the key of a map. With two variables, the first is the
+    /// index or key, and the second is the value.
     fn loop_variables(
         &mut self,
         offset: usize,
         collection: &Operand,
         has_two_variables: bool,
     ) -> [MacroVariable; 2] {
-        // Without a declared path, upstream takes a name for the root of the data.
+        // If the collection has no declaration, Kubernetes estimates the variable's size as if the
+        // variable were the root of the declared data.
         let root = self.env.root_decl.clone();
         let item = collection.decl.as_ref().map_or(root.clone(), |decl| decl.element().cloned());
         let local = |ty, decl| MacroVariable { name: String::new(), ty, decl };
@@ -223,7 +228,8 @@ impl TypeChecker<'_> {
             return self.report_error(body_offset, message);
         }
         let ty = if flat { body.operand.ty } else { Type::optional(body.operand.ty) };
-        // The expansion reads the target twice and binds it in a loop that never runs.
+        // Kubernetes expands this macro so that the target is read twice, and is assigned to the
+        // variable in a loop with no iterations. The estimate follows that expansion.
         let read_cost = optional.operand.cost.plus(Range::exactly(1));
         let cost_if_present = read_cost.plus(body.operand.cost).plus(Range::exactly(LIST_COST + 1));
         let cost = read_cost.plus(Range { min: 1, max: cost_if_present.max });
@@ -232,7 +238,8 @@ impl TypeChecker<'_> {
     }
 }
 
-/// Cost of a whole loop, and the size of its result.
+/// Estimates a macro that loops over a collection. Returns the cost of the whole loop, and the size
+/// of its result.
 fn estimate_loop_cost_and_size(
     kind: LoopKind,
     collection: &Operand,
@@ -241,7 +248,8 @@ fn estimate_loop_cost_and_size(
 ) -> (Range, Range) {
     let count = collection.estimated_size();
     let accumulator = Range::exactly(SELECT_COST);
-    // What each element costs beside the body, and what start and end of the loop cost.
+    // Determine the cost for each element, including the body, and the fixed cost of starting and
+    // finishing the loop.
     let (cost_per_element, fixed_cost) = match kind {
         LoopKind::All => (Range { min: 3, max: body.cost.max.saturating_add(3) }, 1),
         LoopKind::Exists => (Range { min: 4, max: body.cost.max.saturating_add(4) }, 1),

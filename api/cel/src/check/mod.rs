@@ -1,7 +1,8 @@
 //! Type checker: turns a syntax tree into a program.
 //!
-//! Each node is checked, estimated and translated in one visit. An error leaves a
-//! dynamic type behind, so that one mistake is reported once.
+//! One visit of each node checks its types, estimates its cost and translates it into a program
+//! node. A node with an error gets the dynamic type, which fits everywhere, so that one mistake
+//! causes only one error message.
 
 mod calls;
 mod macros;
@@ -17,13 +18,15 @@ use crate::value::Constant;
 
 pub(crate) struct TypeChecker<'e> {
     env: &'e Env,
-    /// Variables of the macros around the current node.
+    /// The variables that the enclosing macros have declared, such as `x` in `list.all(x, x > 0)`.
     locals: Vec<MacroVariable>,
-    /// Whether the node is an argument of `format`, whose lists may have mixed types.
+    /// Whether the current node is inside an argument of `format`. Only there may the items of a
+    /// list literal have different types.
     allows_mixed_types: bool,
-    /// Messages with their byte offsets.
+    /// The errors found so far. Each error has a byte offset in the source, and a message.
     pub(crate) errors: Vec<(usize, String)>,
-    /// For each variable of the environment whether it was read.
+    /// For each variable of the environment, in the order of declaration, whether the expression
+    /// reads that variable.
     pub(crate) is_variable_read: Vec<bool>,
 }
 
@@ -33,17 +36,20 @@ struct MacroVariable {
     decl: Option<Arc<Decl>>,
 }
 
-/// A checked node and what is known of its value.
+/// The result of checking an expression: its program node, and its type, cost and size.
 pub(crate) struct CheckedExpr {
     pub(crate) node: Node,
     pub(crate) operand: Operand,
 }
 
-/// Parts of a type. A macro or a variable can double a type by using it twice, and types
-/// are compared, printed and dropped as trees. A larger one is checked at run time.
+/// The maximum number of parts in a static type. For example, `list(int)` has two parts. A larger
+/// type is treated as dynamic, and is checked at run time.
+///
+/// The limit is needed because each macro or variable can double the size of a type by using it
+/// twice. Comparing, printing or dropping a type may then visit all of its parts.
 const MAX_TYPE_PARTS: usize = 128;
 
-/// Names of types, which expressions compare with `type(x)`.
+/// The type names that an expression can use as values, as in `type(x) == int`.
 const TYPE_NAMES: [&str; 10] =
     ["bool", "int", "uint", "double", "string", "bytes", "list", "map", "null_type", "type"];
 
@@ -62,6 +68,8 @@ impl<'e> TypeChecker<'e> {
         }
     }
 
+    /// Records an error, and returns a placeholder of the dynamic type so that checking can
+    /// continue.
     fn report_error(&mut self, offset: usize, message: impl Into<String>) -> CheckedExpr {
         if self.errors.len() < MAX_ERRORS {
             self.errors.push((offset, message.into()));
@@ -99,9 +107,11 @@ impl<'e> TypeChecker<'e> {
         })
     }
 
-    /// A variable of the environment or the name of a type.
+    /// Resolves `name` as a variable of the environment or as the name of a type. Returns `None` if
+    /// it is neither.
     fn resolve_global_name(&mut self, name: &str) -> Option<CheckedExpr> {
-        // Upstream looks up sizes by path, and takes every name for the root of the data.
+        // When Kubernetes estimates a size, it treats every name as the root of the declared data.
+        // Skiff does the same to get the same estimates.
         let root = self.env.root_decl.clone();
         if let Some(index) =
             self.env.variables.iter().position(|(declared_name, _)| *declared_name == name)
@@ -135,7 +145,8 @@ impl<'e> TypeChecker<'e> {
         let Some((ty, decl)) = self.resolve_field_type(expr.offset, &operand.operand, field) else {
             return computed_expr(operand.node, Type::Dyn, Range::exactly(0));
         };
-        // A field of an optional object is optional already.
+        // If the operand is an optional, the field's type is already optional and must not be
+        // wrapped again.
         let needs_wrapping = optional && !matches!(operand.operand.ty, Type::Optional(_));
         let ty = if needs_wrapping { Type::optional(ty) } else { ty };
         let is_charged = matches!(
@@ -152,7 +163,8 @@ impl<'e> TypeChecker<'e> {
         expr_with_estimated_size(node, ty, cost, decl)
     }
 
-    /// Whether the first name of a chain of selections is a variable of a macro.
+    /// Whether the first name in an expression such as `a.b.c` is a variable that a macro has
+    /// declared.
     fn starts_with_macro_variable(&self, expr: &Expr<'_>) -> bool {
         match &expr.kind {
             ExprKind::Ident(name) => self.locals.iter().any(|local| local.name == *name),
@@ -161,7 +173,8 @@ impl<'e> TypeChecker<'e> {
         }
     }
 
-    /// Type of a field, and its declaration if there is one.
+    /// Returns the type of the operand's field, and the field's declaration if it has one. If the
+    /// field cannot be selected, this reports an error and returns `None`.
     fn resolve_field_type(
         &mut self,
         offset: usize,
@@ -169,7 +182,7 @@ impl<'e> TypeChecker<'e> {
         field: &str,
     ) -> Option<(Type, Option<Arc<Decl>>)> {
         let (ty, through_optional) = match &operand.ty {
-            // A field of an optional object is optional.
+            // If an object is optional, each of its fields is optional too.
             Type::Optional(inner) => (&**inner, true),
             ty => (ty, false),
         };
@@ -219,7 +232,8 @@ impl<'e> TypeChecker<'e> {
                     format!("found no matching overload for '{function}' applied to '({types})'"),
                 );
             }
-            // Only the first term is evaluated for certain.
+            // Evaluation may stop after the first term, so only that term counts for the minimum
+            // cost.
             let min_cost = if index == 0 { term.operand.cost.min } else { 0 };
             cost = cost.plus(Range { min: min_cost, max: term.operand.cost.max });
         }
@@ -322,7 +336,8 @@ impl<'e> TypeChecker<'e> {
             } else if let Type::Message(found) = innermost_element_type(&ty)
                 && **found != *format!("{name}.{}", field.name)
             {
-                // The name says where in the object the value belongs.
+                // The type name of a nested object must be the path of its field, such as
+                // `Object.spec`.
                 let message = format!(
                     "unexpected type name \"{found}\", expected \"{name}.{}\", which matches field name path from root Object type",
                     field.name
@@ -337,7 +352,8 @@ impl<'e> TypeChecker<'e> {
         computed_expr(Node::Message(Box::new(node)), Type::Message(name), cost)
     }
 
-    /// The type inside an optional, for `?element`.
+    /// Returns the type that an element adds to a list, map or message literal. If the element is
+    /// marked with `?`, it must be an optional, and the result is the type inside that optional.
     fn literal_element_type(&mut self, offset: usize, ty: &Type, optional: bool) -> Type {
         match ty {
             Type::Optional(inner) if optional => (**inner).clone(),
@@ -353,7 +369,8 @@ impl<'e> TypeChecker<'e> {
         }
     }
 
-    /// All elements of a literal have one type.
+    /// Merges the type of the `next` element of a list or map literal into the `common` type of the
+    /// earlier elements. Reports an error if the types differ, unless mixed types are allowed.
     fn merge_element_type(&mut self, offset: usize, common: &mut Option<Type>, next: Type) {
         match common {
             None => *common = Some(next),
@@ -389,7 +406,7 @@ fn check_literal(constant: &Constant) -> CheckedExpr {
         Constant::Double(_) => (Type::Double, 1),
         Constant::Text(text) => (Type::Text, text.chars().count() as u64),
         Constant::Bytes(bytes) => (Type::Bytes, bytes.len() as u64),
-        // The parser makes no others.
+        // The parser creates no other kinds of literals.
         _ => (Type::Dyn, 1),
     };
     let mut literal = computed_expr(Node::Constant(constant.clone()), ty, Range::exactly(0));
@@ -400,7 +417,8 @@ fn check_literal(constant: &Constant) -> CheckedExpr {
     literal
 }
 
-/// A computed value.
+/// Creates the checked form of an expression whose value is computed, and therefore has no
+/// declaration.
 fn computed_expr(node: Node, ty: Type, cost: Range) -> CheckedExpr {
     expr_with_estimated_size(node, ty, cost, None)
 }
@@ -409,7 +427,8 @@ fn variable_read_expr(node: Node, ty: Type, decl: Option<Arc<Decl>>) -> CheckedE
     expr_with_estimated_size(node, ty, Range::exactly(SELECT_COST), decl)
 }
 
-/// A value whose size follows from its declaration or its type.
+/// Creates the checked form of an expression. The estimated size of its value comes from `decl`.
+/// Without a declaration, the size is 1 for a scalar type and unknown for other types.
 fn expr_with_estimated_size(
     node: Node,
     ty: Type,
@@ -423,7 +442,8 @@ fn expr_with_estimated_size(
     CheckedExpr { node, operand: Operand { ty, cost, size, decl, integer_literal: None } }
 }
 
-/// The type of a list's elements; of another type itself.
+/// Returns the type of the innermost elements of a list, such as `int` for `list(list(int))`. A
+/// type that is not a list is returned unchanged.
 fn innermost_element_type(ty: &Type) -> &Type {
     match ty {
         Type::List(inner) => innermost_element_type(inner),

@@ -1,7 +1,7 @@
-//! Macros that go through a list or a map.
+//! Evaluates the macros that loop over a list or a map, such as `all`, `filter` and `map`.
 //!
-//! Upstream runs them as loops over an accumulator and charges for reading it, so the
-//! figures here follow that loop.
+//! Kubernetes runs such a macro as a loop that collects its result in an accumulator variable, and
+//! charges a cost for each read of that variable. The costs in this file follow that loop.
 
 use std::collections::BTreeMap;
 
@@ -12,6 +12,7 @@ use crate::program::{LoopKind, LoopMacro};
 use crate::run::Fault;
 use crate::value::{List, Map, Value};
 
+/// The index and value of each item of a list, or the key and value of each entry of a map.
 type KeyValuePairs<'a> = Box<dyn Iterator<Item = (Value<'a>, Value<'a>)> + 'a>;
 
 impl<'a> Evaluator<'a, '_> {
@@ -50,8 +51,8 @@ impl<'a> Evaluator<'a, '_> {
         result
     }
 
-    /// Makes an element the value of the macro's variables, and returns the one that stands
-    /// for the element.
+    /// Assigns one element of the collection to the macro's variables. Returns the value of the
+    /// first variable, which is a list's item or index, or a map's key.
     fn bind_loop_variables(
         &mut self,
         loop_macro: &LoopMacro,
@@ -77,7 +78,8 @@ impl<'a> Evaluator<'a, '_> {
         }
     }
 
-    /// `exists` if `decisive` is true, `all` if it is false.
+    /// Evaluates the macro `all` or `exists`. `decisive` is the value with which one element
+    /// decides the whole result: false for `all`, and true for `exists`.
     fn eval_all_or_exists(
         &mut self,
         loop_macro: &'a LoopMacro,

@@ -1,7 +1,8 @@
-//! Evaluator: walks over a program's nodes.
+//! Evaluator: computes the value of a program by walking through its nodes.
 //!
-//! `&&`, `||`, `all` and `exists` absorb errors, as the order of their terms does not
-//! count: `a.b > 1 || true` is true even without `a.b`.
+//! In CEL, the order of the terms of `&&`, `||`, `all` and `exists` does not matter. If one term
+//! decides the result, errors in the other terms are ignored. For example, `a.b > 1 || true` is
+//! true even if `a.b` does not exist.
 
 mod fold;
 
@@ -17,7 +18,8 @@ use crate::value::{Key, Map, Value};
 
 pub(crate) struct Evaluator<'a, 'i> {
     inputs: &'i [Value<'a>],
-    /// Variables of the macros around the current node.
+    /// The values of the variables that the enclosing macros have declared, such as `x` in
+    /// `list.all(x, x > 0)`.
     locals: Vec<Value<'a>>,
     pub(crate) run: Run,
 }
@@ -31,10 +33,12 @@ impl<'a, 'i> Evaluator<'a, 'i> {
 
     pub(crate) fn eval(&mut self, node: &'a Node) -> EvalResult<'a> {
         let memory_before = self.run.memory;
-        // Literals cost nothing, but a loop can go over thousands.
+        // A literal has no cost, but a loop can evaluate thousands of literals. So every node
+        // counts as a little work.
         self.run.work(4)?;
         let value = self.eval_by_node_kind(node)?;
-        // What a number or a truth value was computed from is free again.
+        // If the result is a scalar, such as a number or a boolean, all memory that was used to
+        // compute it is free again.
         if value.is_scalar() {
             self.run.memory = memory_before;
         } else {
@@ -43,7 +47,8 @@ impl<'a, 'i> Evaluator<'a, 'i> {
         Ok(value)
     }
 
-    /// Each arm is a call, so that the frame of this recursive function is small.
+    /// Evaluates one node according to its kind. Each match arm only calls another function, so
+    /// that the stack frame of this recursive function stays small.
     fn eval_by_node_kind(&mut self, node: &'a Node) -> EvalResult<'a> {
         match node {
             Node::Constant(constant) => Ok(constant.as_value()),
@@ -72,7 +77,8 @@ impl<'a, 'i> Evaluator<'a, 'i> {
         value.ok_or_else(|| Fault::new("no such attribute"))
     }
 
-    /// Evaluates a node that is free of charge if it only reads data.
+    /// Evaluates a node. If the node only reads variables, fields and elements, its cost is not
+    /// counted.
     fn eval_with_free_reads(&mut self, node: &'a Node) -> EvalResult<'a> {
         let cost_before = self.run.cost();
         let value = self.eval(node);
@@ -110,8 +116,9 @@ impl<'a, 'i> Evaluator<'a, 'i> {
         Ok(Value::Bool(Self::look_up_field(&operand, &select.field)?.is_some()))
     }
 
-    /// A field of a value. `null` and scalars have none, so `has(oldObject.spec)` is false
-    /// for a creation.
+    /// Returns the field `name` of a value, or `None` if the field is missing. `null` and scalars
+    /// have no fields, so `has(oldObject.spec)` is false when an object is created and `oldObject`
+    /// is `null`.
     fn look_up_field(operand: &Value<'a>, name: &'a str) -> Result<Option<Value<'a>>, Fault> {
         match operand {
             Value::Map(map) => map.get_field(name),
@@ -153,7 +160,8 @@ impl<'a, 'i> Evaluator<'a, 'i> {
         }
     }
 
-    /// `&&` if `decisive` is false, `||` if it is true.
+    /// Evaluates the terms of `&&` or `||`. `decisive` is the value with which one term decides the
+    /// whole result: false for `&&`, and true for `||`.
     fn eval_logical_terms(&mut self, terms: &'a [Node], decisive: bool) -> EvalResult<'a> {
         let mut first_fault = None;
         for term in terms {
@@ -179,7 +187,8 @@ impl<'a, 'i> Evaluator<'a, 'i> {
         }
     }
 
-    /// The value of an element, or what is in it for `?element`.
+    /// Evaluates an element of a list, map or message literal. If the element is marked with `?`,
+    /// this returns the value inside the optional, or `None` if the optional is empty.
     fn eval_literal_element(
         &mut self,
         node: &'a Node,
@@ -250,6 +259,7 @@ impl<'a, 'i> Evaluator<'a, 'i> {
         }
     }
 
+    /// Calls the first of the `functions` that accepts the run-time types of the arguments.
     fn call_first_matching_function(
         &mut self,
         functions: &[&'static Function],
@@ -270,7 +280,8 @@ impl<'a, 'i> Evaluator<'a, 'i> {
         let Value::Optional(inner) = self.eval(&map.optional)? else {
             return Err(Fault::NoSuchOverload);
         };
-        // Upstream's expansion calls hasValue(), value() and optional.of().
+        // Kubernetes expands this macro into calls of `hasValue()`, `value()` and `optional.of()`,
+        // and each call costs 1.
         self.run.charge(1)?;
         let Some(inner) = inner else { return Ok(Value::Optional(None)) };
         self.run.charge(2)?;
@@ -290,7 +301,7 @@ impl<'a, 'i> Evaluator<'a, 'i> {
     }
 }
 
-/// Adds an entry to a new map, whose keys have to differ.
+/// Adds an entry to a map that an expression is building. Fails if the map already has this key.
 fn insert_unique_key<'a>(
     run: &mut Run,
     map: &mut BTreeMap<Key<'a>, Value<'a>>,

@@ -1,4 +1,5 @@
-//! Conversions between types, and sizes.
+//! CEL's functions that convert between types, such as `int()` and `string()`, and the functions
+//! `size()` and `type()`.
 
 use std::rc::Rc;
 
@@ -146,7 +147,8 @@ fn to_int<'a>(run: &mut Run, args: &[Value<'a>]) -> Result<Value<'a>, Fault> {
     match args {
         [Value::Int(value)] | [Value::Duration(value)] => Ok(Value::Int(*value)),
         [Value::Uint(value)] => i64::try_from(*value).map(Value::Int).map_err(|_| overflow()),
-        // The bounds as doubles are exact: -2^63 and 2^63.
+        // The bounds -2^63 and 2^63 can be represented exactly as doubles, so these comparisons
+        // have no rounding error.
         [Value::Double(value)] if *value > i64::MIN as f64 && *value < -(i64::MIN as f64) => {
             Ok(Value::Int(*value as i64))
         }
@@ -215,7 +217,8 @@ fn to_text<'a>(run: &mut Run, args: &[Value<'a>]) -> Result<Value<'a>, Fault> {
     }
 }
 
-/// Text of a value of fixed size.
+/// Formats a boolean, a number, a timestamp or a duration as a string. Returns `None` for other
+/// values.
 pub(crate) fn scalar_to_string(value: &Value<'_>) -> Option<String> {
     Some(match value {
         Value::Bool(value) => value.to_string(),
@@ -228,8 +231,8 @@ pub(crate) fn scalar_to_string(value: &Value<'_>) -> Option<String> {
     })
 }
 
-/// The shortest text that reads back as this number; large and small ones have an
-/// exponent of at least two digits, as in Go.
+/// Formats a double with the fewest digits that parse back to the same number. As in Go, very large
+/// and very small numbers get an exponent of at least two digits, such as `1e+06`.
 fn format_double_like_go(value: f64) -> String {
     if value.is_nan() {
         return "NaN".into();

@@ -1,4 +1,4 @@
-//! `'%s is %d'.format([name, count])`
+//! Implements CEL's `format` function for strings, as in `'%s is %d'.format([name, count])`.
 
 use std::fmt::Write;
 
@@ -6,9 +6,11 @@ use super::conversions::scalar_to_string;
 use crate::run::{Fault, Run};
 use crate::value::{Shared, Value};
 
-/// Digits behind the point when the verb names none.
+/// The number of digits after the decimal point if a placeholder such as `%f` specifies no
+/// precision.
 const DEFAULT_PRECISION: usize = 6;
-/// Most digits behind the point, so that a short template has a short result.
+/// The maximum number of digits after the decimal point. This limit keeps a short template from
+/// producing a very long result.
 const MAX_PRECISION: usize = 100;
 
 pub(super) fn format_template<'a>(run: &mut Run, args: &[Value<'a>]) -> Result<Value<'a>, Fault> {
@@ -43,7 +45,8 @@ pub(super) fn format_template<'a>(run: &mut Run, args: &[Value<'a>]) -> Result<V
     Ok(Value::Text(Shared::Owned(out.into())))
 }
 
-/// The digits behind the point of a verb such as `%.2f`.
+/// Parses the precision of a placeholder, such as the `.2` in `%.2f`. Returns the number of digits
+/// after the decimal point, and the rest of `text`.
 fn parse_precision(text: &str) -> Result<(usize, &str), Fault> {
     let Some(text) = text.strip_prefix('.') else { return Ok((DEFAULT_PRECISION, text)) };
     let end = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
@@ -53,6 +56,7 @@ fn parse_precision(text: &str) -> Result<(usize, &str), Fault> {
     }
 }
 
+/// Appends `value` to `out`, in the format that the placeholder's letter `verb` selects.
 fn write_formatted_value(
     run: &mut Run,
     out: &mut String,
@@ -103,7 +107,8 @@ fn write_formatted_value(
     Ok(())
 }
 
-/// A double, or the text of one that has no literal.
+/// Returns the value as a double, or `None` if it is not a double. CEL has no literals for NaN and
+/// infinity, so the strings `NaN`, `Infinity` and `-Infinity` are accepted too.
 fn value_as_double(value: &Value<'_>) -> Option<f64> {
     match value {
         Value::Double(value) => Some(*value),
@@ -144,7 +149,8 @@ fn format_as_hex(run: &mut Run, value: &Value<'_>) -> Result<Option<String>, Fau
     Ok(Some(hex))
 }
 
-/// Puts commas between thousands, as upstream's locale does.
+/// Inserts commas between groups of three digits, as in `1,234.50`. Kubernetes formats numbers in
+/// the same way.
 fn add_thousands_separators(number: &str) -> String {
     let digits = number.trim_start_matches('-');
     let is_negative = digits.len() < number.len();
@@ -166,7 +172,7 @@ fn add_thousands_separators(number: &str) -> String {
     out
 }
 
-/// `3.140000 × 10⁰⁰`
+/// Formats a number in scientific notation with a superscript exponent, such as `3.140000 × 10⁰⁰`.
 fn format_scientific(number: f64, digits: usize) -> String {
     let text = format!("{number:.digits$e}");
     let (mantissa, exponent) = text.split_once('e').unwrap_or((&text, "0"));
@@ -183,7 +189,8 @@ fn format_scientific(number: f64, digits: usize) -> String {
     format!("{mantissa} × 10{}", exponent.chars().map(superscript).collect::<String>())
 }
 
-/// Text of a value. Inside lists and maps it is written as a literal.
+/// Appends `value` to `out`, as the placeholder `%s` formats it. Values inside lists and maps are
+/// written as CEL literals, so strings get quotes there. `as_literal` selects this form.
 fn write_value_as_string(
     run: &mut Run,
     out: &mut String,

@@ -1,4 +1,5 @@
-//! Lists: sums, extremes, positions, and new lists made of old ones.
+//! CEL's functions on lists. They compute sums, minimums and maximums, search for items, and build
+//! new lists from existing lists.
 
 use std::cmp::Ordering;
 
@@ -127,7 +128,8 @@ pub(super) const FUNCTIONS: &[Function] = &[
     },
 ];
 
-/// The receiver, after charging for a look at each of its elements.
+/// Returns the list that is the first argument, and charges the cost of visiting each of its
+/// elements.
 fn charge_list_traversal<'l, 'a>(
     run: &mut Run,
     args: &'l [Value<'a>],
@@ -214,7 +216,7 @@ fn index_of<'a>(run: &mut Run, args: &[Value<'a>], wants_last: bool) -> Result<V
     Ok(Value::Int(found))
 }
 
-/// Charges for a new list of this many items.
+/// Charges the cost of creating a list with this number of items.
 fn charge_new_list(run: &mut Run, items: u64) -> Result<(), Fault> {
     run.charge(items.saturating_add(LIST_COST + 1))
 }
@@ -274,7 +276,8 @@ fn reverse<'a>(run: &mut Run, args: &[Value<'a>]) -> Result<Value<'a>, Fault> {
     Value::list(run, (0..list.len()).rev().filter_map(|index| list.get(index)).collect())
 }
 
-/// Charges for comparing each pair of these keys.
+/// Charges the cost of comparing every pair among `count` values. The cost is higher if the `first`
+/// value is a string or a byte sequence.
 fn charge_pairwise_comparison(
     run: &mut Run,
     count: usize,
@@ -298,7 +301,8 @@ fn remove_duplicates<'a>(run: &mut Run, args: &[Value<'a>]) -> Result<Value<'a>,
     Value::list(run, items)
 }
 
-/// Sorts a list by keys that belong to its items.
+/// Returns a sorted copy of `list`. `keys` contains the sort key of each item, in the order of the
+/// items.
 pub(crate) fn sort_list_by_keys<'a>(
     run: &mut Run,
     list: &List<'a>,
@@ -306,7 +310,8 @@ pub(crate) fn sort_list_by_keys<'a>(
 ) -> Result<Value<'a>, Fault> {
     charge_pairwise_comparison(run, keys.len(), keys.first())?;
     run.allocate(keys.len() * 2 * size_of::<Value<'_>>())?;
-    // A comparison cannot fail, so the keys are checked and the work is counted first.
+    // The comparison function of a sort cannot return an error. So check the keys and count the
+    // work before sorting.
     if let Some(first) = keys.first() {
         if !matches!(first, Value::Double(_)) && value::compare_values(run, first, first)?.is_none()
         {

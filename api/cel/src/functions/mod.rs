@@ -1,8 +1,9 @@
-//! Functions and operators: their signatures, bodies and cost estimates.
+//! Defines CEL's functions and operators, with their signatures, implementations and cost
+//! estimates.
 //!
-//! To add a function, add a row to the table of its library. A body charges the
-//! [`Run`] before it does the work, and returns [`Fault::NoSuchOverload`] for arguments
-//! of other types, which dynamic data can have.
+//! To add a function, add an entry to the table `FUNCTIONS` of its library. The function's body
+//! must charge the [`Run`] before it does its work. Dynamic data can have any type, so the body
+//! must return [`Fault::NoSuchOverload`] for arguments of unexpected types.
 
 mod conversions;
 mod format;
@@ -25,7 +26,7 @@ use crate::run::{Fault, Run};
 use crate::types::Type;
 use crate::value::Value;
 
-/// The libraries that every environment has.
+/// The function libraries that are available in every environment.
 pub(crate) static STANDARD_LIBRARIES: &[&[Function]] = &[
     operators::FUNCTIONS,
     conversions::FUNCTIONS,
@@ -40,26 +41,28 @@ pub(crate) static STANDARD_LIBRARIES: &[&[Function]] = &[
     semver::FUNCTIONS,
 ];
 
-/// A function of a library. Other libraries may have one of the same name for other types.
+/// A CEL function in a library. Another library may define a function with the same name for other
+/// argument types.
 #[derive(Debug)]
 pub struct Function {
-    /// Name, with its namespace if it has one: `sets.contains`.
+    /// The function's name, including its namespace if it has one, as in `sets.contains`.
     pub name: &'static str,
-    /// Types that it takes.
+    /// The function's signatures, one for each combination of argument types that it accepts.
     pub overloads: &'static [Overload],
     /// Computes the result. A method's receiver is the first argument.
     pub body: Body,
 }
 
-/// Computes the result of a call.
+/// The implementation of a CEL function, which computes the result from the arguments.
 pub type Body = for<'a> fn(&mut Run, &[Value<'a>]) -> Result<Value<'a>, Fault>;
 
-/// Types of the arguments and the result.
+/// One signature of a function: the types of its arguments and of its result, and its cost
+/// estimate.
 #[derive(Debug, Clone, Copy)]
 pub struct Overload {
-    /// Whether it is called as `receiver.name(args)`.
+    /// Whether the function is called as a method, in the form `receiver.name(args)`.
     pub method: bool,
-    /// Types of the arguments, the receiver first.
+    /// The types of the arguments. For a method, the first argument is the receiver.
     pub args: &'static [Sig],
     /// Type of the result.
     pub result: Sig,
@@ -67,60 +70,62 @@ pub struct Overload {
     pub estimate: Estimate,
 }
 
-/// Type in a signature.
+/// The type of an argument or a result in a function's signature.
 #[derive(Debug, Clone, Copy)]
 pub enum Sig {
     /// Any type, checked at run time.
     Dyn,
-    /// `bool`
+    /// CEL's type `bool`.
     Bool,
-    /// `int`
+    /// CEL's type `int`.
     Int,
-    /// `uint`
+    /// CEL's type `uint`.
     Uint,
-    /// `double`
+    /// CEL's type `double`.
     Double,
-    /// `string`
+    /// CEL's type `string`.
     Text,
-    /// `bytes`
+    /// CEL's type `bytes`.
     Bytes,
     /// A duration.
     Duration,
     /// A timestamp.
     Timestamp,
-    /// The type of a value.
+    /// A value that is itself a type, such as the result of `type(x)`.
     Type,
-    /// A type that is the same wherever `A` stands.
+    /// A type parameter. Every `A` in one signature must be the same type.
     A,
-    /// A type that is the same wherever `B` stands.
+    /// A second type parameter. Every `B` in one signature must be the same type.
     B,
-    /// A list.
+    /// A list whose items have this type.
     List(&'static Sig),
-    /// A map.
+    /// A map whose keys and values have these types.
     Map(&'static Sig, &'static Sig),
     /// A value that may be absent.
     Optional(&'static Sig),
-    /// A type of a library.
+    /// A type that a function library defines, such as `net.IP`.
     Opaque(&'static str),
 }
 
-/// `name(args)`
+/// Creates the signature of a global function, which is called as `name(args)`.
 pub const fn global(args: &'static [Sig], result: Sig) -> Overload {
     Overload { method: false, args, result, estimate: unit }
 }
 
-/// `args[0].name(args[1..])`
+/// Creates the signature of a method, which is called as `receiver.name(...)`. The first entry of
+/// `args` is the type of the receiver.
 pub const fn method(args: &'static [Sig], result: Sig) -> Overload {
     Overload { method: true, args, result, estimate: unit }
 }
 
 impl Overload {
-    /// The overload with this cost estimate instead of one unit.
+    /// Sets the function that estimates the cost of a call. By default, the estimated cost is 1.
     pub const fn costs(self, estimate: Estimate) -> Overload {
         Overload { estimate, ..self }
     }
 
-    /// The type of the result, if it takes arguments of these types.
+    /// Returns the type of the result for arguments of these types, or `None` if this overload does
+    /// not accept them.
     pub(crate) fn result_type_for_arguments<'t>(
         &self,
         is_method: bool,
@@ -135,10 +140,13 @@ impl Overload {
     }
 }
 
-/// Types that `A` and `B` stand for in one call.
+/// The actual types of the type parameters `A` and `B` in one call. An entry is `None` until an
+/// argument determines it.
 type TypeBindings = [Option<Type>; 2];
 
 impl Sig {
+    /// Whether an argument of type `ty` matches this part of the signature. The actual types of
+    /// type parameters are recorded in `bindings`.
     fn match_and_bind(&self, ty: &Type, bindings: &mut TypeBindings) -> bool {
         let slot = match self {
             Sig::Dyn => return true,
@@ -168,7 +176,8 @@ impl Sig {
         };
         match slot {
             Some(known) if !known.accepts(ty) => false,
-            // An object is more precise than `null`.
+            // Keep the type that was bound first. But replace `null`, because an object type is
+            // more precise.
             Some(known) if !matches!(known, Type::Null) => true,
             _ => {
                 *slot = Some(ty.clone());
@@ -201,7 +210,8 @@ impl Sig {
     }
 }
 
-/// A whole number as an index.
+/// Converts a CEL integer into an index. Fails unless the number is between 0 and `length`,
+/// inclusive.
 pub(crate) fn checked_index(number: i64, length: usize) -> Result<usize, Fault> {
     match usize::try_from(number) {
         Ok(index) if index <= length => Ok(index),

@@ -1,7 +1,8 @@
-//! IP addresses and networks.
+//! CEL's functions on IP addresses and CIDR ranges.
 //!
-//! Upstream refuses addresses that other programs read differently: with a zone, with
-//! leading zeros, and IPv4 addresses written as IPv6.
+//! Like Kubernetes, these functions reject addresses that different software would interpret
+//! differently: addresses with a zone, addresses with leading zeros, and IPv4 addresses that are
+//! written as IPv6.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -176,7 +177,7 @@ pub(super) const FUNCTIONS: &[Function] = &[
 #[derive(Debug, Clone, Copy, PartialEq)]
 struct Ip(IpAddr);
 
-/// An address and the length of its network's prefix.
+/// A CIDR such as `192.168.0.1/24`, which is an IP address and the length of its network prefix.
 #[derive(Debug, Clone, Copy, PartialEq)]
 struct Cidr {
     address: IpAddr,
@@ -223,7 +224,7 @@ impl Cidr {
     }
 }
 
-/// The address with only the first `length` bits.
+/// Keeps the first `length` bits of the address, and sets all other bits to zero.
 fn apply_prefix_mask(address: IpAddr, length: u8) -> IpAddr {
     match address {
         IpAddr::V4(ip) => {
@@ -276,7 +277,8 @@ fn is_link_local_multicast(ip: &IpAddr) -> bool {
     }
 }
 
-/// The text to parse, after charging for reading it.
+/// Returns the string that is the first argument, and charges the cost of reading it as often as
+/// `times` specifies.
 fn read_address_argument<'v>(
     run: &mut Run,
     args: &'v [Value<'_>],
@@ -284,7 +286,8 @@ fn read_address_argument<'v>(
 ) -> Result<&'v str, Fault> {
     let text = args.first().and_then(Value::as_str).ok_or(Fault::NoSuchOverload)?;
     run.read(text, times)?;
-    // Longer than any address, so that errors are short.
+    // No valid address is this long. Rejecting a long string here keeps it out of the error
+    // messages.
     if text.len() > 100 { Err(Fault::new("IP address is too long")) } else { Ok(text) }
 }
 

@@ -1,4 +1,5 @@
-//! Operators, except those that may leave an operand out: `&&`, `||` and `? :`.
+//! CEL's operators, such as `==`, `+` and `in`. The evaluator itself implements `&&`, `||` and
+//! `? :`, because these operators may skip an operand.
 
 use std::cmp::Ordering;
 
@@ -119,6 +120,7 @@ pub(super) const FUNCTIONS: &[Function] = &[
     },
 ];
 
+/// Implements `==` if `wanted` is true, and `!=` if `wanted` is false.
 fn test_equality<'a>(run: &mut Run, args: &[Value<'a>], wanted: bool) -> Result<Value<'a>, Fault> {
     let [a, b] = args else { return Err(Fault::NoSuchOverload) };
     charge_comparison(run, a, b)?;
@@ -133,6 +135,8 @@ fn charge_comparison(run: &mut Run, a: &Value<'_>, b: &Value<'_>) -> Result<(), 
     run.charge(scale_rounding_up(size, CHARACTER_COST))
 }
 
+/// Implements `<`, `<=`, `>` and `>=`. `wanted` decides which orderings of the two arguments make
+/// the result true.
 fn test_ordering<'a>(
     run: &mut Run,
     args: &[Value<'a>],
@@ -157,7 +161,8 @@ fn test_ordering<'a>(
 fn test_membership<'a>(run: &mut Run, args: &[Value<'a>]) -> Result<Value<'a>, Fault> {
     match args {
         [wanted, Value::List(list)] => {
-            // Looking into a literal is free, as upstream makes a set of it.
+            // Searching a list literal has no cost, because Kubernetes converts such a list into a
+            // set.
             if !matches!(list, List::Constant(_)) {
                 run.charge(list.len() as u64)?;
             }
@@ -231,8 +236,9 @@ pub(super) fn add<'a>(run: &mut Run, args: &[Value<'a>]) -> Result<Value<'a>, Fa
     }
 }
 
-/// Appends `b`. Items of a set are added once; items of a keyed list replace those with
-/// the same keys.
+/// Concatenates the lists `a` and `b`, according to the `x-kubernetes-list-type` of `a`. For the
+/// type `set`, an item that `a` already contains is not added again. For the type `map`, an item of
+/// `b` replaces the item of `a` that has the same keys.
 fn concatenate_lists<'a>(run: &mut Run, a: &List<'a>, b: &List<'a>) -> Result<Value<'a>, Fault> {
     run.allocate((a.len() + b.len()) * size_of::<Value<'_>>())?;
     let order = a.order();

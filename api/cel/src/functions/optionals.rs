@@ -1,5 +1,5 @@
-//! Optional values. `or`, `orValue` and the macros are in the evaluator, because they
-//! may leave an argument out.
+//! CEL's functions on optional values. The evaluator itself implements `or`, `orValue`, `optMap`
+//! and `optFlatMap`, because they may skip the evaluation of an argument.
 
 use std::rc::Rc;
 
@@ -93,7 +93,7 @@ fn first_or_last_item<'a>(
     Ok(Value::Optional(list.get(index).map(Rc::new)))
 }
 
-/// The values that are there.
+/// Converts a list of optionals into a list of their values. Empty optionals are skipped.
 fn unwrap_optionals<'a>(run: &mut Run, args: &[Value<'a>]) -> Result<Value<'a>, Fault> {
     run.charge(1)?;
     let [Value::List(list)] = args else { return Err(Fault::NoSuchOverload) };

@@ -1,4 +1,4 @@
-//! Regular expressions.
+//! CEL's functions that search with regular expressions: `matches`, `find` and `findAll`.
 
 use std::sync::Arc;
 
@@ -48,7 +48,8 @@ pub(super) const FUNCTIONS: &[Function] = &[
     },
 ];
 
-/// Calls `search` with the pattern and the text, after charging for the search.
+/// Charges for searching `text` with `pattern`, and then calls `search` with the compiled regular
+/// expression and the text.
 fn charge_and_search<'a, T>(
     run: &mut Run,
     text: &Value<'a>,
@@ -69,7 +70,8 @@ fn charge_and_search<'a, T>(
         }
     };
     run.charge_pattern_compilation(pattern)?;
-    // Mostly a nanosecond a byte; at worst every state is visited for every byte.
+    // A search usually takes about one nanosecond per byte. In the worst case, it visits every
+    // state of the automaton for every byte.
     let usual_work = text.len().saturating_mul(pattern.states().clamp(4, 400) / 4);
     run.work(usual_work.max(pattern.visits(text) / 16))?;
     let too_large = || Fault::new("error parsing regexp: expression too large");
@@ -88,7 +90,8 @@ fn find_all<'a>(run: &mut Run, args: &[Value<'a>]) -> Result<Value<'a>, Fault> {
     charge_and_search(run, text, pattern, |run, pattern, text| {
         let mut items = Vec::new();
         for found in pattern.find_iter(text).take(max_matches) {
-            // Each search may read all the rest, as for `a*b|a`. Few do, so a part is counted.
+            // With a pattern such as `a*b|a`, the search for each match may read all the remaining
+            // text. Few patterns do this, so only a fraction of that work is counted.
             run.work((text.len() - found.end()) / 64)?;
             run.allocate(found.len() + 64)?;
             items.push(Value::Text(Shared::Owned(found.as_str().into())));

@@ -1,4 +1,4 @@
-//! Semantic versions.
+//! CEL's functions that parse and compare semantic versions, such as `1.2.3`.
 
 use std::cmp::Ordering;
 
@@ -59,7 +59,7 @@ pub(super) const FUNCTIONS: &[Function] = &[
     },
 ];
 
-/// A version. Build metadata does not count in comparisons.
+/// A semantic version. Comparisons ignore its build metadata, which is the part after `+`.
 #[derive(Debug)]
 struct Semver(Version);
 
@@ -77,7 +77,9 @@ impl Opaque for Semver {
     }
 }
 
-/// Parses a version; a second argument asks for [`normalize`] first.
+/// Parses the first argument as a semantic version. If the second argument is `true`, the text is
+/// normalized first. The outer `Result` fails for wrong argument types or an exceeded limit, and
+/// the inner `Result` fails for an invalid version.
 fn parse_version_argument(
     run: &mut Run,
     args: &[Value<'_>],
@@ -94,7 +96,8 @@ fn parse_version_argument(
     Ok(parsed.map(Semver))
 }
 
-/// Removes a `v` in front and leading zeros, and adds missing numbers: `v01.2` is `1.2.0`.
+/// Removes a leading `v` and leading zeros from a version, and adds missing numbers. For example,
+/// `v01.2` becomes `1.2.0`.
 fn normalize_version(text: &str) -> String {
     let text = text.strip_prefix('v').unwrap_or(text);
     let mut parts: Vec<String> = text
@@ -111,7 +114,8 @@ fn normalize_version(text: &str) -> String {
             }
         })
         .collect();
-    // A short version may have no suffix. Left as it is, it is refused.
+    // A version with fewer than three numbers must not have a suffix such as `-alpha`. Such a
+    // version is not completed, so that the parser rejects it.
     if !parts.last().is_some_and(|last| last.contains(['+', '-'])) {
         while parts.len() < 3 {
             parts.push("0".to_owned());

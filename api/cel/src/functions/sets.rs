@@ -1,4 +1,4 @@
-//! Relations of lists as sets.
+//! CEL's functions that compare two lists as sets, such as `sets.contains`.
 
 use super::Sig::{A, Bool};
 use super::{Function, Sig, global};
@@ -40,7 +40,8 @@ pub(super) const FUNCTIONS: &[Function] = &[
     },
 ];
 
-/// Both lists, after charging for `times` comparisons of each pair.
+/// Returns the two lists in `args`. It first charges the cost of comparing each item of one list
+/// with each item of the other list, as often as `times` specifies.
 fn charge_set_comparison<'l, 'a>(
     run: &mut Run,
     args: &'l [Value<'a>],
@@ -51,7 +52,7 @@ fn charge_set_comparison<'l, 'a>(
     Ok((a, b))
 }
 
-/// Whether `superset` has every item of `subset`.
+/// Whether every item of `subset` is also an item of `superset`.
 fn contains_all_items<'a>(
     run: &mut Run,
     superset: &List<'a>,

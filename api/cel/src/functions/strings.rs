@@ -1,4 +1,4 @@
-//! Strings. Positions count characters.
+//! CEL's functions on strings. A position in a string is counted in characters, not in bytes.
 
 use super::Sig::{Bool, Dyn, Int, Text};
 use super::{Function, Sig, checked_index, format, global, method};
@@ -130,7 +130,8 @@ fn transform_text<'a>(
     Ok(Value::Text(Shared::Owned(change(text).into())))
 }
 
-/// The byte offset of a character; `None` behind the end.
+/// Returns the byte offset of the character at `position`. The position just after the last
+/// character is valid too, and any later position yields `None`.
 fn byte_offset_of_character(text: &str, position: usize) -> Option<usize> {
     let mut offsets = text.char_indices().map(|(offset, _)| offset).chain([text.len()]);
     offsets.nth(position)
@@ -148,12 +149,15 @@ fn char_at<'a>(run: &mut Run, args: &[Value<'a>]) -> Result<Value<'a>, Fault> {
     Value::new_text(run, &text[start..start + length])
 }
 
-/// Charges for a search, as upstream by bytes and rounded down.
+/// Charges for searching `part` in `text`. As in Kubernetes, the cost depends on the number of
+/// bytes instead of characters, and is rounded down.
 fn charge_search(run: &mut Run, text: &str, part: &str) -> Result<(), Fault> {
     run.charge((text.len() as f64 * CHARACTER_COST) as u64)?;
     run.work((text.len() + part.len()) * 2)
 }
 
+/// Converts the byte offset of a match into a position in characters, or into -1 if nothing was
+/// found.
 fn character_position_of_match<'a>(text: &str, match_offset: Option<usize>) -> Value<'a> {
     Value::Int(match_offset.map_or(-1, |offset| text[..offset].chars().count() as i64))
 }
@@ -182,7 +186,8 @@ fn last_index_of<'a>(run: &mut Run, args: &[Value<'a>]) -> Result<Value<'a>, Fau
         Some(last) => {
             let last = byte_offset_of_character(text, checked_index(last, text.len())?)
                 .ok_or_else(|| Fault::new(format!("index out of range: {last}")))?;
-            // The match may begin at `last` and reach beyond it.
+            // A match may begin at the position `last`, so the search must include the text that
+            // such a match would cover.
             let end = (last + part.len()).min(text.len());
             (end..=text.len()).find(|end| text.is_char_boundary(*end)).unwrap_or(text.len())
         }
@@ -215,7 +220,8 @@ fn substring<'a>(run: &mut Run, args: &[Value<'a>]) -> Result<Value<'a>, Fault> 
     }
 }
 
-/// A count that may be negative, for no limit.
+/// Converts a function's argument into a maximum count. A negative number means that there is no
+/// limit.
 fn count_limit(number: i64) -> usize {
     usize::try_from(number).unwrap_or(usize::MAX)
 }
@@ -245,7 +251,8 @@ fn split_text<'a>(run: &mut Run, args: &[Value<'a>]) -> Result<Value<'a>, Fault>
     };
     run.read(text, 2.0)?;
     run.work(text.len() * 2)?;
-    // Rust finds an empty separator before the first and behind the last character, too.
+    // An empty separator must split the text into its characters. This needs special code, because
+    // Rust would also find an empty separator before the first and after the last character.
     let by_character = separator.is_empty();
     let parts =
         if by_character { text.chars().count() } else { text.matches(&**separator).count() + 1 };

@@ -1,4 +1,4 @@
-//! Parts of timestamps and durations.
+//! CEL's functions that return a part of a timestamp or a duration, such as `getHours`.
 
 use jiff::Zoned;
 use jiff::tz::TimeZone;
@@ -76,8 +76,9 @@ pub(super) const FUNCTIONS: &[Function] = &[
     },
 ];
 
-/// A part of a timestamp, in UTC unless a time zone is given; or a duration in the unit
-/// of this many nanoseconds.
+/// Implements functions such as `getHours`. For a timestamp, it returns the part that
+/// `timestamp_part` selects, in UTC unless an argument specifies a time zone. For a duration, it
+/// returns the number of whole units, where one unit is `unit_nanos` nanoseconds.
 fn get_time_part<'a>(
     run: &mut Run,
     args: &[Value<'a>],
@@ -89,7 +90,7 @@ fn get_time_part<'a>(
         ([Value::Duration(value)], Some(unit_nanos)) => return Ok(Value::Int(value / unit_nanos)),
         ([Value::Timestamp(timestamp)], _) => (*timestamp, TimeZone::UTC),
         ([Value::Timestamp(timestamp), Value::Text(name)], _) => {
-            // A name may have to be looked up in a file.
+            // Count extra work, because looking up a time zone by its name may have to read a file.
             run.work(5_000)?;
             let zone =
                 Some(&**name).filter(|name| name.len() < 100).and_then(time::parse_time_zone);

@@ -1,4 +1,4 @@
-//! Functions on URLs.
+//! CEL's functions that parse a URL and return its parts, such as `url` and `getHost`.
 
 use std::collections::BTreeMap;
 
@@ -103,7 +103,7 @@ fn get_query_parameters<'a>(run: &mut Run, args: &[Value<'a>]) -> Result<Value<'
     let mut values: BTreeMap<String, Vec<Value<'a>>> = BTreeMap::new();
     for pair in url.query.split('&').filter(|pair| !pair.is_empty()) {
         let (key, value) = pair.split_once('=').unwrap_or((pair, ""));
-        // As upstream, which drops pairs that it cannot read.
+        // Like Kubernetes, skip a parameter whose key or value cannot be decoded.
         if let (Some(key), Some(value)) =
             (decode_query_component(key), decode_query_component(value))
         {
@@ -116,6 +116,8 @@ fn get_query_parameters<'a>(run: &mut Run, args: &[Value<'a>]) -> Result<Value<'
     Ok(Value::Map(Map::new(entries.collect())))
 }
 
+/// Decodes the key or the value of a query parameter. Returns `None` if `text` contains an invalid
+/// escape or a `;`.
 fn decode_query_component(text: &str) -> Option<String> {
     if text.contains(';') {
         return None;

@@ -1,4 +1,5 @@
-//! Costs, with the figures that upstream keeps stable.
+//! Tests that actual and estimated costs are equal to the figures that Kubernetes keeps stable
+//! between releases.
 
 use serde_json::json;
 
@@ -17,7 +18,7 @@ fn costs_match_kubernetes() {
         "objs": [{"k": "a1", "v": "b1"}, {"k": "a2", "v": "b2"}, {"k": "a3", "v": "b3", "w": "z"}],
         "a": {"b": {"c": 4}},
     });
-    // Rule, cost at run time, estimated cost.
+    // Each case has a rule, its cost at run time, and its estimated cost.
     let cases = [
         ("self.n == self.m", 5, 4),
         ("type(self.n) == int", 4, 4),

@@ -1,4 +1,4 @@
-//! Expressions that do not compile or have no value.
+//! Tests of expressions that fail to compile or to evaluate.
 
 use proptest::prelude::*;
 use serde_json::json;

@@ -1,4 +1,4 @@
-//! Expressions that are made to take long or much memory.
+//! Tests of hostile expressions, which are designed to use much time or memory.
 
 use serde_json::json;
 use skiff_test_needs::bounded;
@@ -46,7 +46,7 @@ fn deep_expressions_are_refused_or_fit_the_stack() {
         let err = evaluate(&source, &json!({})).0.unwrap_err();
         assert!(err.contains("limit"), "{}: {err}", &source[..10]);
     }
-    // As deep as allowed, and as wide.
+    // An expression at the depth limit must work, and so must an expression with very many terms.
     let (result, _) = evaluate(&["1", &" + 1".repeat(98), " == 99"].concat(), &json!({}));
     assert_eq!(result.as_deref(), Ok("true"));
     let (result, _) = evaluate(&["true", &" && true".repeat(10_000)].concat(), &json!({}));

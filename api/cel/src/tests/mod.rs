@@ -1,4 +1,5 @@
-//! Tables of expressions with the results that upstream documents or tests.
+//! Tests that evaluate tables of expressions. The expected results come from the documentation and
+//! the tests of Kubernetes.
 
 mod costs;
 mod errors;
@@ -14,7 +15,8 @@ use serde_json::{Value as Json, json};
 use crate::types::{Decl, DeclKind, FieldDecl, ListDecl, ListOrder, ObjectDecl};
 use crate::{ANY, Budget, Env, OBJECT_LIMIT, Type, Value};
 
-/// Result of an expression over `object`, which is dynamic, as text; and its cost.
+/// Evaluates an expression that can read the dynamically typed variable `object`. Returns the
+/// result or the error as text, and the cost.
 fn evaluate(source: &str, object: &Json) -> (Result<String, String>, u64) {
     let env = Env::new().with_variable("object", Type::Dyn).with_messages();
     let program = match env.compile(source) {
@@ -35,8 +37,8 @@ fn new_decl(kind: DeclKind, max_size: u64, min_bytes: u64) -> Arc<Decl> {
     Arc::new(Decl { kind, max_size, min_bytes })
 }
 
-/// The declaration of data that looks like `sample`, with the sizes that upstream
-/// assumes where a schema has no limits.
+/// Derives a declaration from the structure of `sample`. The maximum sizes are the ones that
+/// Kubernetes assumes if a schema specifies no limits.
 fn decl_from_sample(sample: &Json) -> Arc<Decl> {
     const MAX_REQUEST_BYTES: u64 = 3 * 1024 * 1024 - 2;
     match sample {
@@ -65,8 +67,9 @@ fn decl_from_sample(sample: &Json) -> Arc<Decl> {
     }
 }
 
-/// Result, cost and estimated cost of a rule over declared data. `"*"` in the sample
-/// declares a map.
+/// Evaluates a validation rule on `object`, whose type is derived from `sample`. Returns the
+/// result, the actual cost and the estimated maximum cost. An object with the key `"*"` in the
+/// sample declares a map.
 fn evaluate_rule_with_costs(
     source: &str,
     sample: &Json,

@@ -1,4 +1,5 @@
-//! Compares results of generated expressions with those of the crate `cel`.
+//! Evaluates randomly generated expressions, and compares Skiff's results with the results of the
+//! crate `cel`.
 
 use std::sync::Arc;
 
@@ -8,8 +9,9 @@ use serde_json::json;
 
 use super::evaluate;
 
-/// Literals and forms of a type. `I`, `B`, `T` and `L` stand for an integer, a boolean, a
-/// text and a list of integers.
+/// Returns the literals and the compound expressions of a type, as two lists that are separated by
+/// `;`. The letters `I`, `B`, `T` and `L` stand for an integer, a boolean, a string and a list of
+/// integers. Any other character yields `None`.
 fn grammar_for_type(type_letter: char) -> Option<[&'static str; 2]> {
     Some(match type_letter {
         'I' => [
@@ -37,7 +39,8 @@ fn random_expression(type_letter: char, depth: u32) -> BoxedStrategy<String> {
     select(choices).prop_flat_map(parts).prop_map(|parts| format!("({})", parts.concat())).boxed()
 }
 
-/// The peer's result as JSON text; `None` for an error.
+/// Evaluates an expression with the crate `cel`. Returns the result as JSON text, or `None` if the
+/// evaluation fails.
 fn evaluate_with_cel_crate(source: &str) -> Option<String> {
     let env = Arc::new(cel::Env::stdlib());
     let program = env.compile(source).unwrap();

@@ -1,4 +1,5 @@
-//! Expressions that are true.
+//! Tests of CEL's operators, macros and functions. Most tests list expressions that must evaluate
+//! to true.
 
 use serde_json::json;
 
@@ -207,7 +208,7 @@ fn messages_become_json() {
         let result = evaluate(expression, &json!({"replicas": 3})).0;
         assert_eq!(result.as_deref(), Ok(json), "{expression}");
     }
-    // A type's name is the path of its field.
+    // The type name of a nested object must be the path of its field.
     for (expression, wrong) in [
         ("Object{spec: Object.specx{replicas: 1}}", "Object.specx"),
         ("Object{items: [Object.item{}]}", "Object.item"),

@@ -1,9 +1,10 @@
-//! Limits across variables that read each other.
+//! Tests that the limits also apply to chains of variables that read each other.
 
 use crate::{Budget, CALL_LIMIT, Env, OBJECT_LIMIT, Scope, Type};
 
-/// Result and remaining budget for the last of `count` variables behind `first`. In `next`,
-/// `$` is the variable before.
+/// Evaluates a chain of variables with a budget of `cost`. The first variable is the expression
+/// `first`. Each of the `count` further variables is the expression `next`, in which `$` stands for
+/// the previous variable. Returns the result of the last variable, and the remaining budget.
 fn evaluate_variable_chain(first: &str, next: &str, count: usize, cost: u64) -> (String, Budget) {
     let env = Env::new().with_variable("variables", Type::Dyn);
     let sources = (0..count).map(|before| next.replace('$', &format!("variables.v{before}")));
@@ -48,7 +49,8 @@ fn a_chain_costs_the_sum_of_its_variables() {
 
 #[test]
 fn variables_share_memory_and_work() {
-    // Both cost next to nothing by upstream's figures.
+    // Both chains are almost free in the cost model of Kubernetes, so only the limits on memory and
+    // work can stop them.
     let copies = evaluate_variable_chain("lists.range(100000)", "$ + [1]", 20, OBJECT_LIMIT);
     let reads = evaluate_variable_chain(
         &format!("'{}'", "a".repeat(90_000)),

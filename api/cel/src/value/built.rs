@@ -1,8 +1,9 @@
-//! Depth of the lists and maps that expressions build.
+//! Limits the nesting depth of the lists and maps that expressions build.
 //!
-//! Each macro and each variable can wrap a value once more, so values get far deeper than
-//! expressions. They are compared, printed and dropped by recursion. A container therefore
-//! knows its depth, and the evaluator checks the result of every step.
+//! Each macro and each variable can wrap a value in further lists or maps, so a value can be much
+//! deeper than any expression. Values are compared, printed and dropped recursively, so a very deep
+//! value would overflow the stack. Each list and map therefore records its depth, and the evaluator
+//! checks the result of every step.
 
 use std::ops::Deref;
 use std::rc::Rc;
@@ -10,10 +11,11 @@ use std::rc::Rc;
 use super::{List, Map, Shared, Value};
 use crate::run::{Fault, Run};
 
-/// Levels of a value.
+/// The maximum nesting depth of a value.
 pub(super) const MAX_DEPTH: usize = 200;
 
-/// The contents of a list, a map or a message.
+/// The contents of a list, map or message that an expression has built, together with their depth
+/// and size.
 #[derive(Debug)]
 pub struct Built<T> {
     contents: T,
@@ -22,15 +24,16 @@ pub struct Built<T> {
 
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct DepthAndBytes {
-    /// Levels, without those of borrowed data.
+    /// The nesting depth of the value. Levels inside borrowed input data are not counted.
     depth: usize,
-    /// Length of the byte sequences directly inside. Declared data is decoded from base64
-    /// at each access, where no [`Run`] is at hand.
+    /// The total length of the byte sequences directly inside the value. Input data is decoded from
+    /// base64 at each access, by code that has no access to the [`Run`]. This field lets the
+    /// evaluator count that memory afterwards.
     bytes: usize,
 }
 
 impl DepthAndBytes {
-    /// The extent of a container of these values.
+    /// Computes the depth and the bytes of a list or map that contains these values.
     pub(super) fn of_container<'v, 'a: 'v>(
         values: impl Iterator<Item = &'v Value<'a>>,
     ) -> DepthAndBytes {
@@ -44,7 +47,8 @@ impl DepthAndBytes {
         container
     }
 
-    /// Shared contents were charged when they were new.
+    /// Sets the number of bytes to 0 if other references to `owner` exist. The memory of such
+    /// shared contents was already counted when they were created.
     fn without_bytes_if_shared<T: ?Sized>(self, owner: &Rc<T>) -> DepthAndBytes {
         if Rc::strong_count(owner) == 1 { self } else { DepthAndBytes { bytes: 0, ..self } }
     }
@@ -65,7 +69,8 @@ impl<T> Deref for Built<T> {
 }
 
 impl Value<'_> {
-    /// Checks the depth of a step's result, and charges for its new byte sequences.
+    /// Checks the result of an evaluation step. Fails if the value is nested too deeply, and counts
+    /// the memory of its new byte sequences.
     pub(crate) fn check_depth_and_charge(&self, run: &mut Run) -> Result<(), Fault> {
         match self.depth_and_bytes() {
             DepthAndBytes { depth, .. } if depth > MAX_DEPTH => Err(nesting_limit_error()),

@@ -1,4 +1,4 @@
-//! Equality and order of values.
+//! Compares values for equality and for order.
 
 use std::cmp::Ordering;
 use std::collections::HashMap;
@@ -8,8 +8,8 @@ use super::{List, Map, Value};
 use crate::run::{Fault, Run};
 use crate::types::ListOrder;
 
-/// Whether two values are equal. Numbers of different types can be; values of other
-/// different types are not.
+/// Whether two values are equal. Numbers of different types can be equal, as in `1 == 1.0`. Other
+/// values of different types are never equal.
 pub(crate) fn values_equal<'a>(run: &mut Run, a: &Value<'a>, b: &Value<'a>) -> Result<bool, Fault> {
     run.work(40 + a.comparison_work().min(b.comparison_work()))?;
     Ok(match (a, b) {
@@ -37,7 +37,8 @@ fn lists_equal<'a>(run: &mut Run, a: &List<'a>, b: &List<'a>) -> Result<bool, Fa
     }
     let mut lookup = None;
     for (index, item) in a.iter().enumerate() {
-        // Items of a set or a keyed list usually keep their place, too.
+        // First compare the items at the same index. Even in lists whose order does not matter,
+        // items usually keep their positions.
         if let Some(other) = b.get(index)
             && values_equal(run, &item, &other)?
         {
@@ -58,7 +59,8 @@ fn lists_equal<'a>(run: &mut Run, a: &List<'a>, b: &List<'a>) -> Result<bool, Fa
     Ok(true)
 }
 
-/// The index of the first item that is equal to `wanted`.
+/// Returns the index of the first item that is equal to `wanted`, or `None` if there is no such
+/// item.
 pub(crate) fn position_of_equal_item<'a>(
     run: &mut Run,
     items: impl Iterator<Item = Value<'a>>,
@@ -72,7 +74,8 @@ pub(crate) fn position_of_equal_item<'a>(
     Ok(None)
 }
 
-/// Finds items of a set or a keyed list in constant time.
+/// A hash index that finds an item in constant time, for lists whose `x-kubernetes-list-type` is
+/// `set` or `map`.
 pub(crate) struct ListItemIndex<'a> {
     list: List<'a>,
     order: &'a ListOrder,
@@ -90,7 +93,9 @@ impl<'a> ListItemIndex<'a> {
         Ok(index)
     }
 
-    /// The index of the item that is the same one.
+    /// Returns the position of the list's item that corresponds to `item`, or `None` if there is
+    /// none. In a set, this is an equal item. In a list of the type `map`, it is the item with the
+    /// same keys.
     pub(crate) fn find_position(
         &self,
         run: &mut Run,
@@ -108,6 +113,8 @@ impl<'a> ListItemIndex<'a> {
         Ok(None)
     }
 
+    /// Hashes the part that identifies an item: its key fields in a list of the type `map`, and
+    /// otherwise the whole item.
     fn identity_hash(&self, run: &mut Run, item: &Value<'a>) -> Result<u64, Fault> {
         let state = self.by_hash.hasher();
         if let ListOrder::Map(keys) = self.order
@@ -121,7 +128,8 @@ impl<'a> ListItemIndex<'a> {
     }
 }
 
-/// A hash that equal values share.
+/// Hashes a value so that equal values get the same hash, even if they are numbers of different
+/// types.
 fn hash_value(run: &mut Run, state: &RandomState, value: &Value<'_>) -> Result<u64, Fault> {
     run.work(40 + value.comparison_work() * 8)?;
     let hash_number = |number: f64| state.hash_one(number.abs().to_bits());
@@ -138,7 +146,7 @@ fn hash_value(run: &mut Run, state: &RandomState, value: &Value<'_>) -> Result<u
     })
 }
 
-/// A hash of values in any order.
+/// Combines the hashes of several values so that their order does not affect the result.
 fn hash_ignoring_order<'a>(
     run: &mut Run,
     state: &RandomState,
@@ -151,7 +159,8 @@ fn hash_ignoring_order<'a>(
     Ok(sum)
 }
 
-/// Whether two items are the same one: equal in a set, with equal keys in a keyed list.
+/// Whether `a` and `b` count as the same item of a list. In a set, the items must be equal. In a
+/// list of the type `map`, only their key fields must be equal.
 fn is_same_list_item<'a>(
     run: &mut Run,
     a: &Value<'a>,
@@ -205,7 +214,8 @@ fn maps_equal<'a>(run: &mut Run, a: &Map<'a>, b: &Map<'a>) -> Result<bool, Fault
     Ok(true)
 }
 
-/// The order of two values; `None` if they have none, as NaN or a string and a number.
+/// Compares two values for order, and counts the work. Returns `None` if the values have no order,
+/// for example if one is NaN, or if one is a string and the other is a number.
 pub(crate) fn compare_values(
     run: &mut Run,
     a: &Value<'_>,
@@ -215,8 +225,8 @@ pub(crate) fn compare_values(
     Ok(partial_order(a, b))
 }
 
-/// A total order of values that have the same type, with NaN last. Sorting panics on any
-/// other comparison.
+/// Compares two values of the same type for sorting, and puts NaN last. The result must be a total
+/// order, because Rust's sort may panic otherwise.
 pub(crate) fn sort_order(a: &Value<'_>, b: &Value<'_>) -> Ordering {
     let is_nan = |value: &Value<'_>| matches!(value, Value::Double(number) if number.is_nan());
     partial_order(a, b).unwrap_or_else(|| is_nan(a).cmp(&is_nan(b)))
@@ -233,7 +243,8 @@ fn partial_order(a: &Value<'_>, b: &Value<'_>) -> Option<Ordering> {
     }
 }
 
-/// The order of two numbers, whatever their types.
+/// Compares two numbers, even if they have different types. Returns `None` if either value is NaN
+/// or is not a number.
 fn compare_numbers(a: &Value<'_>, b: &Value<'_>) -> Option<Ordering> {
     match (a, b) {
         (Value::Double(a), Value::Double(b)) => a.partial_cmp(b),
@@ -253,12 +264,14 @@ fn integer_as_i128(value: &Value<'_>) -> Option<i128> {
     }
 }
 
-/// Compares exactly: 2^53+1 is not equal to a double.
+/// Compares a double with an integer without rounding errors. For example, no double is equal to
+/// the integer 2^53+1. Returns `None` if the double is NaN.
 fn compare_double_with_integer(double: f64, integer: i128) -> Option<Ordering> {
     if double.is_nan() {
         return None;
     }
-    // The cast saturates far beyond all integers.
+    // A huge double is clamped to the range of `i128`. The comparison stays correct, because CEL's
+    // integers have only 64 bits.
     let whole = double.trunc() as i128;
     // If the whole part is equal to the integer, the sign of the fraction decides.
     let by_fraction = || double.fract().partial_cmp(&0.0).unwrap_or(Ordering::Equal);

@@ -9,15 +9,17 @@ use super::{Key, List, Map, Shared, Value, time};
 use crate::run::{Fault, record_uncounted_work};
 use crate::types::{Decl, DeclKind};
 
-/// Memory of a value as JSON. The largest objects of real clusters fit.
+/// The maximum memory that a value may take after its conversion to JSON, in bytes. The largest
+/// objects of real clusters fit within this limit.
 const JSON_MEMORY_LIMIT: usize = 32 << 20;
 
-/// Memory of a JSON object's first entry: a node of a B-tree.
+/// The approximate base memory of a JSON object, in bytes. The object's first entry allocates a
+/// whole node of a B-tree.
 const OBJECT_BYTES: usize = 600;
 
 impl<'a> Value<'a> {
-    /// JSON as the value of its declared type. What does not fit the declaration keeps
-    /// the type that JSON gives it.
+    /// Converts JSON into a value of the type that `decl` declares. If the JSON does not match the
+    /// declaration, the value keeps its natural JSON type.
     pub fn json(json: &'a Json, decl: &'a Decl) -> Value<'a> {
         match json {
             Json::Null => Value::Null,
@@ -29,15 +31,16 @@ impl<'a> Value<'a> {
         }
     }
 
-    /// The value as JSON. Fails for types that JSON does not have, and for values that are
-    /// too large or too deep.
+    /// Converts the value to JSON. Fails if JSON cannot represent the value's type, or if the value
+    /// is too large or too deep.
     pub fn to_json(&self) -> Result<Json, Fault> {
         self.check_json_size(MAX_DEPTH, &mut 0)?;
         self.to_json_unchecked()
     }
 
-    /// Adds the value's memory as JSON to `bytes`. A part that the value shares counts each
-    /// time, as it is copied each time.
+    /// Adds to `bytes` the memory that the value will take as JSON. Fails if the total is too
+    /// large, or if the value is nested deeper than `levels`. A shared part counts each time that
+    /// it appears, because the conversion copies it each time.
     fn check_json_size(&self, levels: usize, bytes: &mut usize) -> Result<(), Fault> {
         let levels = levels.checked_sub(1).ok_or_else(nesting_limit_error)?;
         *bytes += size_of::<Json>();
@@ -67,7 +70,7 @@ impl<'a> Value<'a> {
             Value::Bool(value) => Json::Bool(*value),
             Value::Int(value) => (*value).into(),
             Value::Uint(value) => (*value).into(),
-            // Whole numbers are written without a fraction, as Go does.
+            // Write a whole number without a fraction (`2` instead of `2.0`), as Go does.
             Value::Double(value) if value.fract() == 0.0 && value.abs() < 1e15 => {
                 (*value as i64).into()
             }

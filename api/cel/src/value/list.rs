@@ -1,4 +1,5 @@
-//! Lists: arrays of an object, literals, and what expressions build.
+//! List values. A list is a JSON array of the input data, a constant of the program, or a list that
+//! an expression has built.
 
 use std::rc::Rc;
 
@@ -10,15 +11,15 @@ use crate::types::{ANY, Decl, DeclKind, ListOrder};
 
 static ATOMIC: ListOrder = ListOrder::Atomic;
 
-/// A list.
+/// A list value in an expression.
 #[derive(Debug, Clone)]
 pub enum List<'a> {
-    /// An array and its declared type.
+    /// A JSON array and its declared type.
     Json(&'a [Json], &'a Decl),
-    /// A literal without variables.
+    /// A list literal whose items are all constants.
     #[doc(hidden)]
     Constant(&'a [Constant]),
-    /// Built by an expression, with the order of the list that it started from.
+    /// A list that an expression has built. The result of `a + b` keeps the `ListOrder` of `a`.
     Built(Rc<Built<Vec<Value<'a>>>>, &'a ListOrder),
 }
 
@@ -51,7 +52,8 @@ impl<'a> List<'a> {
         (0..self.len()).filter_map(|index| self.get(index))
     }
 
-    /// The meaning of the order of the items.
+    /// Returns the list's `x-kubernetes-list-type`, which decides whether the order of its items
+    /// matters.
     pub(crate) fn order(&self) -> &'a ListOrder {
         match self {
             List::Json(_, Decl { kind: DeclKind::List(list), .. }) => &list.order,

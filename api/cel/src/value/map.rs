@@ -1,4 +1,4 @@
-//! Maps and objects.
+//! Map values and object values, and the keys of maps.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -17,30 +17,31 @@ use crate::types::{Decl, DeclKind};
 pub enum Map<'a> {
     /// A JSON object and its declared type.
     Json(&'a serde_json::Map<String, Json>, &'a Decl),
-    /// Built by an expression.
+    /// A map that an expression has built.
     #[doc(hidden)]
     Built(Rc<Built<BTreeMap<Key<'a>, Value<'a>>>>),
-    /// A message such as `Object{}`.
+    /// A typed object that an expression has constructed, such as `Object{}`.
     #[doc(hidden)]
     Message(Rc<Built<Message<'a>>>),
-    /// Fields that are computed when they are read.
+    /// An object whose fields are computed when they are read.
     Record(Rc<dyn Record<'a> + 'a>),
 }
 
 /// An object whose fields are computed when they are read.
 pub trait Record<'a> {
-    /// The value of a field; `None` if there is no such field.
+    /// Computes the value of the field `name`. Returns `None` if there is no such field.
     fn field(&self, name: &str) -> Option<Result<Value<'a>, Fault>>;
 }
 
-/// A message that an expression constructs, with the name of its type.
+/// A typed object that an expression constructs, such as `Object{}`. CEL calls such an object a
+/// message.
 #[derive(Debug)]
 pub struct Message<'a> {
     pub(crate) name: &'a str,
     pub(crate) fields: BTreeMap<&'a str, Value<'a>>,
 }
 
-/// Key of a map. Integers are equal to unsigned ones.
+/// The key of a map entry. A signed and an unsigned integer with the same value are the same key.
 #[derive(Debug, Clone)]
 pub enum Key<'a> {
     Bool(bool),
@@ -50,7 +51,8 @@ pub enum Key<'a> {
 }
 
 impl<'a> Key<'a> {
-    /// The key with this value. A double that is a whole number is one, too.
+    /// Converts a value into a map key, or returns `None` if the value cannot be a key. A double
+    /// that is a whole number becomes an integer key.
     pub(crate) fn new(value: &Value<'a>) -> Option<Key<'a>> {
         Some(match value {
             Value::Bool(value) => Key::Bool(*value),
@@ -146,11 +148,12 @@ impl<'a> Map<'a> {
         }
     }
 
-    /// The value of a field, by the name that expressions use.
+    /// Returns the value of a field, or `None` if the field is absent. `name` is the field's name
+    /// in expressions, which may be escaped.
     pub(crate) fn get_field(&self, name: &'a str) -> Result<Option<Value<'a>>, Fault> {
         Ok(match self {
             Map::Json(map, decl @ Decl { kind: DeclKind::Object(_), .. }) => {
-                // A declared field that is null is as good as absent.
+                // A declared field whose value is `null` counts as absent.
                 decl.field(name).and_then(|field| {
                     let value = map.get(&field.json_name).filter(|value| !value.is_null())?;
                     Some(Value::json(value, &field.decl))
@@ -162,7 +165,8 @@ impl<'a> Map<'a> {
         })
     }
 
-    /// The value at a key of the JSON, whatever expressions call it.
+    /// Returns the value under the key `name`, which is written as in the JSON, without CEL's
+    /// escaping.
     pub(crate) fn get_by_json_name(&self, name: &str) -> Option<Value<'a>> {
         match self {
             Map::Json(map, decl) => Some(Value::json(map.get(name)?, decl.decl_for_json_key(name))),
@@ -172,7 +176,8 @@ impl<'a> Map<'a> {
         }
     }
 
-    /// All keys and values. Built maps are copied: charge for them first.
+    /// Returns all keys and values. If an expression has built the map, this copies the entries, so
+    /// the caller must count their memory first.
     pub(crate) fn entries(&self) -> Box<dyn Iterator<Item = (Value<'a>, Value<'a>)> + 'a> {
         match self {
             Map::Json(map, decl) => {

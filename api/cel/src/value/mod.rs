@@ -1,8 +1,8 @@
-//! Values of expressions.
+//! The values that expressions compute with.
 //!
-//! A value borrows from the JSON objects and the program that it comes from; only what an
-//! expression builds is allocated. Declared data keeps its [`Decl`] beside it and is
-//! converted when an expression looks at it.
+//! A value borrows from the JSON object or the program that it comes from. Only values that an
+//! expression builds are allocated. JSON data is kept together with its [`Decl`], and is converted
+//! only when an expression reads it.
 
 mod built;
 mod compare;
@@ -37,7 +37,7 @@ use crate::Decl;
 pub enum Value<'a> {
     /// `null`
     Null,
-    /// A truth value.
+    /// A boolean.
     Bool(bool),
     /// A signed integer.
     Int(i64),
@@ -59,20 +59,21 @@ pub enum Value<'a> {
     Map(Map<'a>),
     /// A value that may be absent.
     Optional(Option<Rc<Value<'a>>>),
-    /// The type of a value, by name.
+    /// A value that is itself a type, such as the result of `type(x)`. It contains the type's name.
     Type(Shared<'a, str>),
-    /// A value of a function library.
+    /// A value whose type is defined by a function library, such as an IP address.
     Opaque(Rc<dyn Opaque>),
-    /// A literal regular expression, as an argument of `matches` and its like.
+    /// A regular expression that is written as a literal argument of `matches`, `find` or
+    /// `findAll`.
     #[doc(hidden)]
     Pattern(&'a Pattern),
 }
 
-/// Text or bytes, borrowed or counted.
+/// A string or byte sequence that is either borrowed or reference-counted.
 pub enum Shared<'a, T: ?Sized> {
-    /// Part of an object or a program.
+    /// Data that is borrowed from an input object or from the program.
     Borrowed(&'a T),
-    /// Built by an expression.
+    /// Data that an expression has built.
     Owned(Rc<T>),
 }
 
@@ -102,44 +103,48 @@ impl<T: ?Sized + fmt::Debug> fmt::Debug for Shared<'_, T> {
     }
 }
 
-/// A value of a function library, such as a quantity.
+/// A value whose type is defined by a function library, such as a Kubernetes quantity.
 pub trait Opaque: fmt::Debug + Any {
-    /// Name of its type, as in [`Type::Opaque`](crate::Type::Opaque).
+    /// Returns the name of the value's type. It must match the name in
+    /// [`Type::Opaque`](crate::Type::Opaque).
     fn type_name(&self) -> &'static str;
 
-    /// Whether `other`, which has the same type name, is equal.
+    /// Whether this value is equal to `other`. The caller has checked that both values have the
+    /// same type name.
     fn equals(&self, other: &dyn Opaque) -> bool;
 
-    /// Size for cost: bytes of an IP address, 1 for most.
+    /// Returns the size that is used to compute costs. The size is 1 for most types, but for an IP
+    /// address it is the number of bytes.
     fn size(&self) -> u64 {
         1
     }
 
-    /// Length of the texts in it, which a comparison may read.
+    /// Returns the total length of the strings in this value, in bytes. A comparison may have to
+    /// read all of these strings.
     fn text_bytes(&self) -> usize {
         0
     }
 }
 
 impl dyn Opaque {
-    /// The value behind it, if it is a `T`.
+    /// Returns the value as the concrete type `T`, or `None` if it has another type.
     pub fn downcast<T: 'static>(&self) -> Option<&T> {
         (self as &dyn Any).downcast_ref()
     }
 }
 
 impl<'a> Value<'a> {
-    /// A string that lives as long as the evaluation.
+    /// Creates a string value that borrows `text` for the duration of the evaluation.
     pub fn text(text: &'a str) -> Value<'a> {
         Value::Text(Shared::Borrowed(text))
     }
 
-    /// An object whose fields are computed when they are read.
+    /// Creates an object whose fields are computed when they are read.
     pub fn record(record: Rc<dyn Record<'a> + 'a>) -> Value<'a> {
         Value::Map(Map::Record(record))
     }
 
-    /// The items of a list.
+    /// Returns the items of a list, or `None` if the value is not a list.
     pub fn items(&self) -> Option<impl Iterator<Item = Value<'a>> + '_> {
         match self {
             Value::List(list) => Some(list.iter()),
@@ -147,29 +152,30 @@ impl<'a> Value<'a> {
         }
     }
 
-    /// A new string, charged before it is copied.
+    /// Creates a string value from a copy of `text`. The memory is counted in `run` before the copy
+    /// is made.
     pub fn new_text(run: &mut Run, text: &str) -> Result<Value<'a>, Fault> {
         run.allocate(text.len())?;
         Ok(Value::Text(Shared::Owned(text.into())))
     }
 
-    /// A value of a function library.
+    /// Wraps a value whose type is defined by a function library.
     pub fn opaque(value: impl Opaque) -> Value<'a> {
         Value::Opaque(Rc::new(value))
     }
 
-    /// An optional that has this value.
+    /// Creates an optional that contains `value`.
     pub fn some(value: Value<'a>) -> Value<'a> {
         Value::Optional(Some(Rc::new(value)))
     }
 
-    /// A list of these values.
+    /// Creates a list of these items, and counts its memory in `run`.
     pub fn list(run: &mut Run, items: Vec<Value<'a>>) -> Result<Value<'a>, Fault> {
         run.allocate(items.len() * size_of::<Value<'_>>())?;
         Ok(Value::List(List::new(items)))
     }
 
-    /// The text of a string.
+    /// Returns the text of a string, or `None` if the value is not a string.
     pub fn as_str(&self) -> Option<&str> {
         match self {
             Value::Text(text) => Some(text),
@@ -178,7 +184,8 @@ impl<'a> Value<'a> {
         }
     }
 
-    /// A value of a function library, if it is a `T`.
+    /// Returns the value as `T`, which is a type that a function library defines. Returns `None` if
+    /// the value has another type.
     pub fn downcast<T: 'static>(&self) -> Option<&T> {
         match self {
             Value::Opaque(value) => value.downcast(),
@@ -186,7 +193,7 @@ impl<'a> Value<'a> {
         }
     }
 
-    /// Whether the value owns nothing, so that all memory used for it is free again.
+    /// Whether the value has a fixed size and owns no memory, like a number or a boolean.
     pub(crate) fn is_scalar(&self) -> bool {
         matches!(
             self,
@@ -221,7 +228,8 @@ impl<'a> Value<'a> {
         }
     }
 
-    /// Characters, bytes, items or entries; 1 for everything without a size.
+    /// Returns the number of characters, bytes, items or entries in the value. A value without a
+    /// length, such as a number, has the size 1.
     pub(crate) fn size(&self, run: &mut Run) -> Result<u64, Fault> {
         Ok(match self {
             Value::Text(text) => run.characters(text)?,
@@ -234,7 +242,8 @@ impl<'a> Value<'a> {
         })
     }
 
-    /// Work of comparing or looking up the value, without its items.
+    /// Estimates the nanoseconds that it takes to compare the value, or to look it up as a key. The
+    /// items of a list or map are not included.
     pub(crate) fn comparison_work(&self) -> usize {
         match self {
             Value::Text(text) | Value::Type(text) => text.len() / 16,
@@ -244,7 +253,8 @@ impl<'a> Value<'a> {
         }
     }
 
-    /// Whether the value is the default of its type, which `ofNonZeroValue` drops.
+    /// Whether the value is the zero value of its type, such as `0` or an empty string.
+    /// `optional.ofNonZeroValue` turns such a value into an empty optional.
     pub(crate) fn is_zero(&self) -> bool {
         match self {
             Value::Null | Value::Optional(None) => true,
@@ -261,7 +271,8 @@ impl<'a> Value<'a> {
     }
 }
 
-/// A literal, or what could be computed from literals alone.
+/// A value that is known at compile time: a literal, or a value that was computed only from
+/// literals.
 #[derive(Debug, Clone)]
 #[doc(hidden)]
 pub enum Constant {
@@ -297,7 +308,8 @@ impl Constant {
         }
     }
 
-    /// The constant with this value, unless it is too complex for one.
+    /// Converts a value into a constant. Returns `None` unless the value is a scalar, a string or a
+    /// byte sequence.
     pub(crate) fn from_value(value: &Value<'_>) -> Option<Constant> {
         Some(match value {
             Value::Null => Constant::Null,

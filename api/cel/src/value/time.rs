@@ -1,15 +1,16 @@
-//! Durations in Go's notation, and timestamps.
+//! Parses and formats durations in Go's notation, and parses timestamps and time zones.
 
 use jiff::Timestamp;
 use jiff::civil::Date;
 use jiff::tz::TimeZone;
 
-/// Parses `1h2m3.5s`, `-1ms` or `0` into nanoseconds.
+/// Parses a duration such as `1h2m3.5s`, `-1ms` or `0` into nanoseconds. Returns `None` if the
+/// duration is invalid or too long.
 pub(crate) fn parse_duration(text: &str) -> Option<i64> {
     skiff_duration::go_nanos(text)?.try_into().ok()
 }
 
-/// Writes nanoseconds as seconds: `3723.004s`.
+/// Formats a number of nanoseconds as a duration in seconds, such as `3723.004s`.
 pub(crate) fn format_duration(nanoseconds: i64) -> String {
     let seconds = nanoseconds / 1_000_000_000;
     let fraction = nanoseconds % 1_000_000_000;
@@ -20,20 +21,22 @@ pub(crate) fn format_duration(nanoseconds: i64) -> String {
     format!("{sign}{}{point}{digits}s", seconds.unsigned_abs())
 }
 
-/// Parses an RFC 3339 time, or a date.
+/// Parses an RFC 3339 timestamp, or a date such as `2006-01-02`. A date means midnight in UTC.
 pub(crate) fn parse_timestamp(text: &str) -> Option<Timestamp> {
     if text.len() == "2006-01-02".len() {
         let date: Date = text.parse().ok()?;
         return Some(date.to_zoned(TimeZone::UTC).ok()?.timestamp());
     }
-    // The parser knows more notations, such as a space between date and time.
+    // The parser of `jiff` accepts more than RFC 3339 timestamps, such as a space between the date
+    // and the time. Reject these other notations first.
     if text.as_bytes().get(10) != Some(&b'T') || text.contains('[') {
         return None;
     }
     text.parse().ok()
 }
 
-/// A time zone: an offset such as `+01:00` or `02:30`, or a name such as `Europe/Paris`.
+/// Parses a time zone, which is either an offset such as `+01:00` or `02:30`, or a name such as
+/// `Europe/Paris`.
 pub(crate) fn parse_time_zone(name: &str) -> Option<TimeZone> {
     let Some((hours, minutes)) = name.split_once(':') else { return TimeZone::get(name).ok() };
     let negative = hours.starts_with('-');

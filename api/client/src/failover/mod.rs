@@ -1,16 +1,16 @@
 //! Client-side load balancer: forwards a loopback port to a healthy master.
 //!
-//! Clients use the port like a master (every master's certificate is valid for
-//! 127.0.0.1). Each connection goes to the first healthy master, in the
-//! order of the `ServerList`. When a master dies, its connections break and
-//! the next ones go elsewhere. When a master fails otherwise or has left the
-//! cluster, the load balancer closes its connections. So clients need not know
-//! the masters.
+//! Clients use the port as if it were a master. This works because every master's certificate is
+//! valid for 127.0.0.1. Each connection is forwarded to the first healthy master in the order of
+//! the `ServerList`. When a master dies, its connections break, and new connections go to another
+//! master. When a master fails in another way or has left the cluster, the load balancer closes its
+//! connections. So clients do not need to know the masters.
 //!
-//! The data is encrypted, so a master's health is checked apart from it: when a connection
-//! begins, and while a client sends requests. A node sees the responses and reports bad ones
-//! ([`LoadBalancer::lost_quorum`]), so only its unanswered requests cause checks. Idle
-//! connections cause none, and neither does a single master.
+//! The forwarded data is encrypted, so the load balancer cannot see whether requests succeed. It
+//! runs separate health checks instead: when a connection begins, and while a client sends
+//! requests. A node sees the responses itself, and reports bad responses with
+//! [`LoadBalancer::lost_quorum`]. So a node's request causes a check only if it gets no response.
+//! Idle connections cause no checks, and there are no checks if only one master is known.
 
 mod servers;
 
@@ -34,65 +34,73 @@ use tracing::{debug, info};
 
 use self::servers::ServerList;
 
-/// Buffer for each direction of a connection. A node has one connection for
-/// each object that it watches.
+/// The buffer size for each direction of a connection, in bytes. It is small, because a node has
+/// one connection for each object that it watches.
 const BUFFER_SIZE: usize = 8 << 10;
 
-/// Time-out for a connection to a master, before the next one is tried.
+/// The timeout for connecting to one master. After this time, the next master is tried.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Interval and number of keep-alive probes after which the connection to a
-/// silent master is closed. Together they are much shorter than a node's lease.
+/// The interval between TCP keep-alive probes to a master. The interval multiplied by the number of
+/// probes is much shorter than a node's Lease, so that a node notices a dead master in time.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
+/// The number of unanswered keep-alive probes after which the connection to a master is closed.
 const KEEPALIVE_PROBES: u32 = 3;
 
-/// Minimum interval between health checks of a master for open connections.
+/// The minimum interval between the health checks that open connections cause for one master.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Time from the start of a node's health check for which new connections rely on it.
+/// On a node, new connections reuse the result of a master's health check for this long, counted
+/// from the start of the check.
 const CHECK_REUSE_PERIOD: Duration = Duration::from_secs(5);
 
-/// Time after which a new connection checks all masters at once. One after the other, the checks
-/// of slow masters would outlast the client's handshake.
+/// If a new connection has waited this long for one master's health check, it starts the checks of
+/// all masters in parallel. Checking several slow masters one after another would take longer than
+/// the client waits for its TLS handshake.
 const CHECK_ALL_AFTER: Duration = Duration::from_millis(500);
 
-/// Time for which a node connects without checks after all masters have failed them. With a
-/// slow store a check takes much of the time that a heartbeat has.
+/// After all masters have failed their health checks, a node connects without checks for this long.
+/// If the store is slow, a check would use up much of the time that the node has for a heartbeat.
 const SKIP_CHECKS_PERIOD: Duration = Duration::from_secs(20);
 
-/// Health check of a master. Returns within a time-out.
+/// A function that checks a master's health, and yields true if the master is healthy. The function
+/// must have its own timeout.
 type HealthCheckFn = Arc<dyn Fn(SocketAddr) -> BoxFuture<'static, bool> + Send + Sync>;
 
-/// A health check that has begun.
+/// A health check that has been started. Several connections can wait for its result, which is true
+/// if the master is healthy.
 type SharedHealthCheck = Shared<BoxFuture<'static, bool>>;
 
-/// Known masters and the connections to them. Clones share their state.
+/// Forwards each client connection to a healthy master. All clones share the list of masters and
+/// the open connections.
 #[derive(Clone)]
 pub struct LoadBalancer {
     state: Arc<Mutex<BalancerState>>,
     health_check: Option<HealthCheckFn>,
-    /// Whether the clients report bad responses.
+    /// Whether the clients call `lost_quorum` when they get a bad response. If they do, requests
+    /// that get a response need no health check.
     gets_reports: bool,
 }
 
 struct BalancerState {
     servers: ServerList,
-    /// Connections by the client's address.
+    /// The open connections, by the address of each connection's client.
     connections: HashMap<SocketAddr, ForwardedConnection>,
-    /// Start and result of each master's last health check.
+    /// For each master, its latest health check and the time at which that check started.
     latest_checks: HashMap<SocketAddr, (Instant, SharedHealthCheck)>,
-    /// Time at which a new connection last found only unhealthy masters.
+    /// The last time at which a new connection found only unhealthy masters.
     all_failed_at: Option<Instant>,
 }
 
 struct ForwardedConnection {
     master: SocketAddr,
-    /// Closes the connection.
+    /// Cancelling this token closes the connection.
     close: CancellationToken,
 }
 
 impl BalancerState {
-    /// Tries a failing master last, and closes its connections.
+    /// Moves a failing master to the end of the list, and closes its connections. Nothing happens
+    /// if there is no other master, or if the last failover was too recent.
     fn fail_over_from(&mut self, master: SocketAddr) {
         if self.servers.try_move_to_end(master, Instant::now()) {
             info!(%master, "this master fails, going to another one");
@@ -121,8 +129,8 @@ impl LoadBalancer {
         Self { state: Arc::new(Mutex::new(state)), health_check: None, gets_reports: false }
     }
 
-    /// Creates a load balancer that prefers masters with a successful health
-    /// check, and leaves those that fail it.
+    /// Creates a load balancer that checks the masters with the function `ready`. It prefers
+    /// masters that pass this health check, and moves connections away from masters that fail it.
     pub fn with_health_check(
         given: Vec<SocketAddr>,
         ready: impl Fn(SocketAddr) -> BoxFuture<'static, bool> + Send + Sync + 'static,
@@ -130,20 +138,22 @@ impl LoadBalancer {
         Self { health_check: Some(Arc::new(ready)), ..Self::new(given) }
     }
 
-    /// Relies on the clients to report bad responses by [`Self::lost_quorum`], as a node does.
+    /// Makes the load balancer rely on its clients to report bad responses with
+    /// [`Self::lost_quorum`], as a node does. The load balancer then needs fewer health checks.
     pub fn with_reports(self) -> Self {
         Self { gets_reports: true, ..self }
     }
 
-    /// Updates the cluster's masters. Connections to all others are closed.
+    /// Updates the list of masters to the addresses that the cluster publishes. Connections to
+    /// other masters are closed, unless their address was given on the command line.
     pub fn follow(&self, published: &[SocketAddr]) {
         let mut state = self.state.lock();
         state.servers.update_published_masters(published);
         state.close_connections_to(|master| !state.servers.in_preferred_order().contains(&master));
     }
 
-    /// Reports that the master behind the connection of the client address
-    /// `client_address` has no quorum, or fails in another way.
+    /// Reports that a master has no quorum, or fails in another way. `client_address` is the local
+    /// address of the client's connection that received the bad response.
     pub fn lost_quorum(&self, client_address: SocketAddr) {
         let mut state = self.state.lock();
         if let Some(master) =
@@ -159,14 +169,13 @@ impl LoadBalancer {
         Ok(self.listen_on(listener)?)
     }
 
-    /// Uses a port that is already open.
+    /// Uses a listening socket that is already open as the port of the load balancer.
     pub fn listen_on(&self, listener: TcpListener) -> std::io::Result<Frontend> {
         Ok(Frontend { address: listener.local_addr()?, listener, balancer: self.clone() })
     }
 
     async fn forward_to_master(self, client: TcpStream, client_address: SocketAddr) {
-        // Without a master the connection is closed, and the client tries
-        // again.
+        // If no master is reachable, close the client's connection. The client will try again.
         let Some((master, stream)) = self.connect_to_best_master().await else { return };
         let close = CancellationToken::new();
         self.state
@@ -192,7 +201,8 @@ impl LoadBalancer {
         self.state.lock().connections.remove(&client_address);
     }
 
-    /// Checks the master's health while the client sends requests. Never
+    /// Checks the master's health whenever the client has sent a request. If the master is
+    /// unhealthy and another master is healthy, this starts a failover. This function never
     /// returns.
     async fn monitor_master_health(
         &self,
@@ -215,14 +225,19 @@ impl LoadBalancer {
                 self.state.lock().fail_over_from(master);
             }
             if is_unanswered {
-                // Another master may be healthy later.
+                // The request still has no response, so check again. Another master may become
+                // healthy later.
                 client_sent_data.notify_one();
             }
         }
     }
 
-    /// The result of a check that began less than `max_age` ago, or begins with this call.
-    /// Connections share checks, and a check goes on when nobody waits for it.
+    /// Returns the master's health check if one was started less than `max_age` ago, and otherwise
+    /// starts a new check. Connections share checks, and a check continues even if nobody waits for
+    /// it.
+    ///
+    /// A master counts as healthy without a check if it is the only master, or if there is no check
+    /// function.
     fn start_or_reuse_check(&self, master: SocketAddr, max_age: Duration) -> SharedHealthCheck {
         let mut state = self.state.lock();
         let has_choice = state.servers.in_preferred_order().len() > 1;
@@ -240,8 +255,8 @@ impl LoadBalancer {
         check.clone()
     }
 
-    /// Like [`Self::is_ready`], for a connection that has waited since `began`. If the check is
-    /// slow, it begins those of the other masters.
+    /// Whether `master` is healthy enough for a new connection that has been waiting since `began`.
+    /// If the master's health check is slow, this also starts the checks of the other masters.
     async fn is_healthy_for_new_connection(&self, master: SocketAddr, began: Instant) -> bool {
         let reuse_period = if self.gets_reports { CHECK_REUSE_PERIOD } else { Duration::ZERO };
         let check_master = |master| {
@@ -259,7 +274,8 @@ impl LoadBalancer {
         check.await
     }
 
-    /// Whether another master is healthy. If none is, a change would not help.
+    /// Whether any master other than `current` is healthy. If no other master is healthy, a
+    /// failover would not help.
     async fn is_another_master_healthy(&self, current: SocketAddr) -> bool {
         let others = self.state.lock().servers.in_preferred_order().to_vec();
         for other in others.into_iter().filter(|other| *other != current) {
@@ -270,8 +286,9 @@ impl LoadBalancer {
         false
     }
 
-    /// Connects to the first healthy master. If there is none, to the first
-    /// that accepts, whose response then shows the problem.
+    /// Connects to the first healthy master. If no master is healthy, this uses the first master
+    /// that accepted the connection, so that its response shows the problem to the client. Returns
+    /// `None` if no master is reachable.
     async fn connect_to_best_master(&self) -> Option<(SocketAddr, TcpStream)> {
         let masters = self.state.lock().servers.in_preferred_order().to_vec();
         let began = Instant::now();
@@ -302,7 +319,8 @@ impl LoadBalancer {
                 info!(%master, "speaking to another master");
                 let mut state = self.state.lock();
                 state.servers.move_to_front(master);
-                // Their watches would stay open and silent.
+                // Close the connections to the unhealthy masters. Otherwise, watches on those
+                // masters would stay open but deliver no events.
                 state.close_connections_to(|other| {
                     unhealthy.iter().any(|(failing, _)| *failing == other)
                 });
@@ -316,7 +334,8 @@ impl LoadBalancer {
     }
 }
 
-/// Connects with keep-alive, so that a dead master is detected.
+/// Opens a TCP connection to a master, and turns on keep-alive probes so that a dead master is
+/// detected.
 async fn connect_with_keepalive(master: SocketAddr) -> std::io::Result<TcpStream> {
     let stream = TcpStream::connect(master).await?;
     let keepalive = TcpKeepalive::new()
@@ -330,12 +349,12 @@ async fn connect_with_keepalive(master: SocketAddr) -> std::io::Result<TcpStream
     Ok(stream)
 }
 
-/// No port of the loopback could be opened.
+/// The error if the load balancer cannot listen on a port of the loopback interface.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot open a port on the loopback")]
 pub struct ListenError(#[from] std::io::Error);
 
-/// Listening port of a load balancer.
+/// The listening port of a load balancer, to which its clients connect.
 pub struct Frontend {
     /// The address to which clients connect.
     pub address: SocketAddr,
@@ -344,7 +363,7 @@ pub struct Frontend {
 }
 
 impl Frontend {
-    /// Forwards connections until cancelled.
+    /// Accepts connections and forwards each connection to a master, until `cancel` is cancelled.
     pub async fn serve(self, cancel: CancellationToken) {
         let mut connections = JoinSet::new();
         loop {
@@ -358,8 +377,8 @@ impl Frontend {
                         let name = move || format!("{client_address} to a master");
                         connections.spawn(guard(Work::Connection, name, forwarding));
                     }
-                    // Too many open files, or the client has already
-                    // disconnected.
+                    // Accepting fails if the process has too many open files, or if the client has
+                    // already disconnected.
                     Err(error) => {
                         debug!(%error, "cannot accept");
                         tokio::time::sleep(Duration::from_millis(100)).await;
@@ -377,7 +396,8 @@ mod tests {
 
     use super::*;
 
-    /// Starts a server that sends one byte on every connection.
+    /// Starts a fake master that sends the byte `name` on every connection, and then closes the
+    /// connection.
     async fn start_fake_master(name: u8) -> (SocketAddr, tokio::task::JoinHandle<()>) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
@@ -390,7 +410,7 @@ mod tests {
         (address, task)
     }
 
-    /// Runs the load balancer until the token is cancelled.
+    /// Starts the load balancer. Returns its address, a token that stops it, and its task.
     async fn start_load_balancer(
         masters: &LoadBalancer,
     ) -> (SocketAddr, CancellationToken, impl Future) {
@@ -427,7 +447,8 @@ mod tests {
         assert!(masters.state.lock().connections.is_empty());
     }
 
-    /// Starts a server that keeps every connection open.
+    /// Starts a fake master that sends the byte `name` on every connection, and keeps the
+    /// connection open.
     async fn start_master_keeping_connections(name: u8) -> SocketAddr {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
@@ -461,7 +482,8 @@ mod tests {
         let mut active = open(1).await;
         let mut silent = open(1).await;
         let send_until_closed = async |stream: &mut TcpStream| {
-            // The server sends nothing more, so a read only detects the end.
+            // The fake master never responds, so keep writing until a failed write shows that the
+            // connection was closed.
             let sending = async {
                 while stream.write_all(b"?").await.is_ok() {
                     tokio::time::sleep(Duration::from_millis(50)).await;
@@ -469,13 +491,13 @@ mod tests {
             };
             timeout(scaled(3 * CHECK_INTERVAL), sending).await
         };
-        // No master is healthy: connections stay, and new ones go to the first
-        // master.
+        // If no master is healthy, existing connections stay open, and new connections go to the
+        // first master.
         healthy_masters.lock().clear();
         send_until_closed(&mut active).await.unwrap_err();
         open(1).await;
-        // Another master is healthy: a request closes all connections to the
-        // first.
+        // As soon as another master is healthy, a request causes all connections to the first
+        // master to be closed.
         healthy_masters.lock().push(master_2);
         send_until_closed(&mut active).await.unwrap();
         silent.read_u8().await.unwrap_err();
@@ -508,7 +530,7 @@ mod tests {
         expect_closed(reporting).await;
         expect_closed(watching).await;
         let stays = open(2).await;
-        // A second report within the pause has no effect.
+        // A second report has no effect, because it comes too soon after the last failover.
         masters.lost_quorum(stays.local_addr().unwrap());
         let stays_too = open(2).await;
         masters.follow(&[master_1]);
@@ -539,7 +561,7 @@ mod tests {
             start_master_keeping_connections(2).await,
             start_master_keeping_connections(3).await,
         ];
-        // No check ends before all have begun.
+        // The barrier keeps each health check from finishing until all checks have started.
         let first = all[0];
         let begun = Arc::new(tokio::sync::Barrier::new(all.len()));
         let masters = LoadBalancer::with_health_check(all, move |_| {

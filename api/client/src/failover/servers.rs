@@ -1,11 +1,11 @@
-//! Order in which a load balancer tries the masters.
+//! Decides the order in which a load balancer tries the masters.
 //!
-//! First comes the master that answered last, then the others of the cluster,
-//! and finally addresses from the command line that the cluster does not know,
-//! such as that of an external load balancer.
+//! The master that last accepted a connection comes first, followed by the cluster's other masters.
+//! The last entries are addresses from the command line that the cluster does not publish, such as
+//! the address of an external load balancer.
 //!
-//! A master that fails moves to the end. If all of them fail, changing
-//! between them does not help, so the pause between two changes grows.
+//! A master that fails moves to the end of the list. If all masters fail, switching between them
+//! does not help, so the pause between two failovers grows.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -16,7 +16,7 @@ const INITIAL_PAUSE: Duration = Duration::from_secs(1);
 /// The longest pause that is enforced between two failovers.
 const MAX_PAUSE: Duration = Duration::from_secs(20);
 
-/// Time without a change after which the pause is reset.
+/// After this time without a failover, the pause between failovers returns to its initial value.
 const PAUSE_RESET_AFTER: Duration = Duration::from_secs(60);
 
 /// Known masters, in the order in which they are tried.
@@ -25,23 +25,23 @@ pub(super) struct ServerList {
     /// Addresses from the command line.
     given: Vec<SocketAddr>,
     order: Vec<SocketAddr>,
-    /// Time of the last change because of a failure, and the pause after
-    /// it.
+    /// The time of the last failover, and the pause that must pass before the next failover.
     last_failover: Option<(Instant, Duration)>,
 }
 
 impl ServerList {
-    /// Starts with the addresses from the command line.
+    /// Creates a list that contains only the addresses from the command line.
     pub(super) fn new(given: Vec<SocketAddr>) -> Self {
         Self { order: given.clone(), given, last_failover: None }
     }
 
-    /// Masters in the order in which they are tried.
+    /// Returns the masters in the order in which they are tried.
     pub(super) fn in_preferred_order(&self) -> &[SocketAddr] {
         &self.order
     }
 
-    /// Updates the masters published by the cluster.
+    /// Updates the list to the masters that the cluster publishes. Known masters keep their order,
+    /// and are followed by new masters and then by the other addresses from the command line.
     pub(super) fn update_published_masters(&mut self, published: &[SocketAddr]) {
         let mut order: Vec<_> =
             self.order.iter().copied().filter(|known| published.contains(known)).collect();
@@ -53,15 +53,16 @@ impl ServerList {
         self.order = order;
     }
 
-    /// Moves a master that has answered to the front.
+    /// Moves a master that has accepted a connection to the front, so that it is tried first.
     pub(super) fn move_to_front(&mut self, master: SocketAddr) {
         if let Some(position) = self.order.iter().position(|other| *other == master) {
             self.order[..=position].rotate_right(1);
         }
     }
 
-    /// Moves a failing master to the end. Returns whether its
-    /// connections should be closed.
+    /// Moves a failing master to the end of the list. Returns true if the master was moved, in
+    /// which case the caller should close its connections. Returns false if the master is unknown
+    /// or is the only one, or if the last failover was too recent.
     pub(super) fn try_move_to_end(&mut self, master: SocketAddr, now: Instant) -> bool {
         let pause = match self.last_failover {
             Some((failover_time, pause)) if now.duration_since(failover_time) < pause => {
@@ -138,7 +139,7 @@ mod tests {
         let mut servers = ServerList::new(addresses_with_ports(&[1, 2, 3]));
         let start = Instant::now();
         let moves = |servers: &mut ServerList, seconds: std::ops::Range<u64>| {
-            // Every second the first master reports that it has no quorum.
+            // Once per second, the master at the front of the list reports that it has no quorum.
             let moved = |second: &u64| {
                 servers.try_move_to_end(
                     servers.in_preferred_order()[0],

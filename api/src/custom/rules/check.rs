@@ -1,4 +1,4 @@
-//! Checks objects by compiled rules.
+//! Evaluates the compiled CEL validation rules on an object.
 
 use std::cell::LazyCell;
 
@@ -10,28 +10,30 @@ use crate::custom::keyed::OldItems;
 use crate::custom::prune::MAX_REPORTED;
 use crate::field::{FieldError, FieldReason};
 
-/// Longest message that an expression can make, in bytes.
+/// Maximum length of the message that a `messageExpression` may produce, in bytes.
 const MAX_MESSAGE_BYTES: usize = 5 * 1024;
 
-/// Work of a look at a rule, an item or a field, in nanoseconds.
+/// The work that is charged for visiting one rule, item or field, in estimated nanoseconds.
 const WORK_PER_STEP: usize = 50;
 
-/// Broken rules: the first hundred of each sort.
+/// The rule violations that were found in an object: the first 100 errors and the first 100
+/// warnings.
 #[derive(Debug, Default)]
 pub struct Outcome {
-    /// Reasons to refuse the object.
+    /// Violations because of which the object must be rejected.
     pub errors: Vec<FieldError>,
-    /// Rules that the value broke before, too.
+    /// Violations by values that the update does not change. They do not reject the object.
     pub warnings: Vec<FieldError>,
 }
 
 impl Rules {
-    /// Checks an object. `old` is the stored one before an update.
+    /// Evaluates all rules on the object `new`. In an update, `old` is the stored object.
     pub fn check(&self, new: &Value, old: Option<&Value>) -> Outcome {
         self.check_with_budget("", new, old, &mut Budget::new(OBJECT_LIMIT))
     }
 
-    /// Checks the value at `path`, with a budget that it may share.
+    /// Evaluates the rules on a value that is located at `path`. The cost is subtracted from
+    /// `budget`, so that several calls can share one budget.
     pub(super) fn check_with_budget(
         &self,
         path: &str,
@@ -42,24 +44,26 @@ impl Rules {
         let mut evaluator =
             RuleEvaluator { outcome: Outcome::default(), budget: *budget, path: path.to_owned() };
         let above_root = PreviousState { old: None, is_unchanged: &|| false };
-        // An error means that the check ended early, with a reason to refuse.
+        // `Err` only means that the evaluation stopped early. The reason is already in
+        // `outcome.errors`.
         let _ = evaluator.check_child_value(self, new, old, above_root);
         *budget = evaluator.budget;
         evaluator.outcome
     }
 }
 
-/// The old value at the place that is checked.
+/// Information about the previous state of the value that is being checked.
 #[derive(Clone, Copy)]
 struct PreviousState<'v> {
-    /// The value at the same place of the old object.
+    /// The value at the same path in the stored object, if there is one.
     old: Option<&'v Value>,
-    /// Whether the value is what it was. A value without a place of its own in the old object
-    /// is unchanged if the nearest one around it is.
+    /// Returns whether the update leaves the value unchanged. A value that cannot be matched with
+    /// an old value counts as unchanged if the nearest enclosing value that has an old value is
+    /// unchanged.
     is_unchanged: &'v dyn Fn() -> bool,
 }
 
-/// The budget is used up, or there are enough errors; no more rules run.
+/// Signals that no more rules must run, because a cost limit or the limit on errors was reached.
 struct StopEvaluation;
 
 struct RuleEvaluator {
@@ -69,7 +73,8 @@ struct RuleEvaluator {
 }
 
 impl RuleEvaluator {
-    /// Checks a value that lies inside of `parent`.
+    /// Checks a value after determining its previous state. `parent` is the previous state of the
+    /// enclosing object or list.
     fn check_child_value(
         &mut self,
         rules: &Rules,
@@ -77,7 +82,8 @@ impl RuleEvaluator {
         old: Option<&Value>,
         parent: PreviousState<'_>,
     ) -> Result<(), StopEvaluation> {
-        // Compared at most once, however many rules fail here and below.
+        // Compare the old and the new value at most once, even if many rules fail in or below the
+        // value.
         let is_unchanged = LazyCell::new(|| old.map_or_else(parent.is_unchanged, |old| old == new));
         self.check_value(rules, new, PreviousState { old, is_unchanged: &|| *is_unchanged })
     }
@@ -88,11 +94,12 @@ impl RuleEvaluator {
         new: &Value,
         previous: PreviousState<'_>,
     ) -> Result<(), StopEvaluation> {
-        // Rules see values only; a rule of the surrounding object can see a null.
+        // Rules do not run on a `null`. Only a rule of the enclosing object can check for `null`.
         if new.is_null() {
             return Ok(());
         }
-        // Each branch of `allOf` visits the value again, whether or not a rule runs.
+        // Each branch of `allOf` visits the value again, so a visit is charged even if no rule
+        // runs.
         let steps = rules.local_rules.len()
             + iteration_steps(new)
             + previous.old.map_or(0, iteration_steps);
@@ -144,6 +151,7 @@ impl RuleEvaluator {
         Ok(())
     }
 
+    /// Calls `visit` while `field` is appended to the current path.
     fn with_field_path(
         &mut self,
         field: &str,
@@ -178,7 +186,8 @@ impl RuleEvaluator {
             }
         };
         let optional = rule.optional_old_self;
-        // Without an old value there is no transition to check.
+        // A rule that reads `oldSelf` is skipped if there is no old value, unless it sets
+        // `optionalOldSelf`.
         let old = previous.old.filter(|old| !old.is_null());
         if rule.reads_old_self() && old.is_none() && !optional {
             return Ok(());
@@ -229,7 +238,8 @@ impl RuleEvaluator {
         Ok(())
     }
 
-    /// The result of a `messageExpression`; `None` if it is no usable message.
+    /// Evaluates a `messageExpression`. Returns `None` if the evaluation fails, or if the message
+    /// is empty, too long or has several lines.
     fn evaluate_message_expression<'a>(
         &mut self,
         program: &'a Program,
@@ -252,12 +262,13 @@ impl RuleEvaluator {
             "FieldValueDuplicate" => (FieldReason::Duplicate, type_name),
             _ => (FieldReason::Invalid, type_name),
         };
-        // Upstream's error for a duplicate has no message.
+        // In Kubernetes, an error with the reason `Duplicate` has no message.
         let detail = if reason == FieldReason::Duplicate { String::new() } else { detail };
         FieldError { field, reason, value, detail }
     }
 }
 
+/// Returns the values of the CEL variables `self` and `oldSelf`, in this order.
 fn self_and_old_self<'a>(
     rules: &'a Rules,
     new: &'a Value,
@@ -273,7 +284,7 @@ fn self_and_old_self<'a>(
     [CelValue::json(new, &rules.decl), old]
 }
 
-/// Steps of a pass over the items or fields of a value.
+/// Returns how many steps of work are charged for iterating over the items or fields of a value.
 fn iteration_steps(value: &Value) -> usize {
     match value {
         Value::Array(items) => items.len(),

@@ -1,7 +1,8 @@
-//! Declared types of schemas, with the sizes that upstream assumes.
+//! Derives the CEL type of a value from its schema, together with estimates of the value's size.
 //!
-//! A schema without limits allows as much as fits into a request of 3 MiB. Sizes decide
-//! which rules are too expensive, so that they have to be upstream's.
+//! If a schema has no size limit, the value is assumed to be as large as fits into a request of 3
+//! MiB. The sizes decide which rules are rejected as too expensive, so they must be the same as in
+//! Kubernetes.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -10,15 +11,15 @@ use skiff_cel::{Decl, DeclKind, FieldDecl, ListDecl, ListOrder, ObjectDecl, esca
 
 use super::schema::RawSchema;
 
-/// Largest request without the two brackets or quotes around it.
+/// Maximum size of a value in bytes: the largest request, minus two enclosing brackets or quotes.
 pub(super) const MAX_VALUE_BYTES: u64 = 3 * 1024 * 1024 - 2;
 
-/// Length of a date or a duration in JSON, at most.
+/// Maximum length of a timestamp or a duration in JSON, in bytes.
 const MAX_TIME_BYTES: u64 = 32;
 const DATE_BYTES: u64 = 12;
 
-/// The type of a value for expressions. `None` if they cannot see it, because its
-/// schema does not say what it is.
+/// Returns the CEL type of the values that a schema describes. Returns `None` if the schema
+/// specifies no type, in which case expressions cannot access the value.
 pub(super) fn declare_type(schema: RawSchema<'_>, is_root: bool) -> Option<Arc<Decl>> {
     let (kind, max_size, min_bytes) = match schema.string_keyword("type") {
         _ if schema.bool_keyword("x-kubernetes-int-or-string") => {
@@ -66,6 +67,7 @@ fn list_order(schema: RawSchema<'_>) -> ListOrder {
     }
 }
 
+/// Returns the CEL type of a string, its maximum size, and its minimum length as JSON.
 fn declare_string(schema: RawSchema<'_>) -> (DeclKind, u64, u64) {
     let max_length = schema.number_keyword("maxLength");
     match schema.string_keyword("format") {
@@ -76,13 +78,14 @@ fn declare_string(schema: RawSchema<'_>) -> (DeclKind, u64, u64) {
         _ => {
             let values = schema.list_keyword("enum").iter();
             let longest = values.filter_map(|value| Some(value.as_str()?.len() as u64)).max();
-            // A character has up to four bytes.
+            // `maxLength` counts characters, and one character takes up to four bytes in UTF-8.
             let max_bytes = max_length.map(|characters| characters.saturating_mul(4)).or(longest);
             (DeclKind::Text, max_bytes.unwrap_or(MAX_VALUE_BYTES), 2)
         }
     }
 }
 
+/// Returns the CEL type of an object, a maximum size of 0, and the object's minimum length as JSON.
 fn declare_object(schema: RawSchema<'_>, is_root: bool) -> (DeclKind, u64, u64) {
     let mut object = ObjectDecl::default();
     let mut min_bytes = 2;
@@ -99,7 +102,8 @@ fn declare_object(schema: RawSchema<'_>, is_root: bool) -> (DeclKind, u64, u64) 
         }
     }
     if is_root {
-        // Every object has these, whatever its schema says.
+        // Every Kubernetes object has `apiVersion`, `kind` and `metadata`, even if its schema does
+        // not declare them.
         let string_type =
             || Arc::new(Decl { kind: DeclKind::Text, max_size: MAX_VALUE_BYTES, min_bytes: 2 });
         let field =

@@ -1,6 +1,7 @@
-//! Checks the rules of a schema before it is stored: each has to compile, and may not
-//! become too expensive for the largest object that the schema allows. Defaults have to
-//! pass the rules.
+//! Validates the CEL rules of a CRD before the CRD is stored.
+//!
+//! Each rule must compile. Its estimated cost must stay within the limits, even for the largest
+//! object that the schema allows. The schema's default values must satisfy the rules.
 
 use serde_json::{Value, json};
 use skiff_cel::{Budget, OBJECT_LIMIT};
@@ -10,17 +11,18 @@ use super::{Rules, decl};
 use crate::custom::prune::MAX_REPORTED;
 use crate::field::{FieldError, FieldReason};
 
-/// Most that one rule may cost for a whole object.
+/// Maximum estimated cost of one rule, summed over all values that the rule checks in one object.
 const MAX_RULE_COST: u64 = 10_000_000;
 
-/// Most that all rules of a schema may cost.
+/// Maximum estimated cost of all rules of a schema together.
 const MAX_SCHEMA_COST: u64 = 100_000_000;
 
-/// Rules that are named if all together are too expensive.
+/// If the total cost of all rules is too high, at most this many of the most expensive rules are
+/// reported.
 const MAX_REPORTED_RULES: usize = 10;
 
-/// Checks the rules of a version's schema, which is structural. `path` is that of the
-/// schema: `spec.versions[0].schema.openAPIV3Schema`.
+/// Validates the CEL rules in the schema of one CRD version. The schema must be structural. `path`
+/// is the schema's location in the CRD, such as `spec.versions[0].schema.openAPIV3Schema`.
 pub fn check_schema(schema: &Value, path: &str) -> Vec<FieldError> {
     let Some(rules) = Rules::new(schema) else { return Vec::new() };
     let mut validator = SchemaRulesValidator {
@@ -46,18 +48,20 @@ pub fn check_schema(schema: &Value, path: &str) -> Vec<FieldError> {
 struct SchemaRulesValidator {
     errors: Vec<FieldError>,
     path: String,
-    /// Cost of all rules.
+    /// The sum of the estimated costs of all rules that have been checked so far.
     total_cost: u64,
-    /// The highest costs with their paths, in descending order.
+    /// The cost and path of each of the most expensive rules, with the highest cost first.
     highest_costs: Vec<(u64, String)>,
 }
 
-/// Position of a schema.
+/// The facts about a nested schema that follow from the lists and maps that enclose it.
 #[derive(Clone)]
 struct SchemaPosition {
-    /// Maximum number of values that an object can have here; `None` if there is no limit.
+    /// The maximum number of values in one object that this schema describes, or `None` if there is
+    /// no limit.
     cardinality: Option<u64>,
-    /// Path of the list or map below which values have no old value.
+    /// The path of the outermost enclosing list that has no key fields, if there is one. Values
+    /// inside such a list cannot be matched with old values, so their rules cannot use `oldSelf`.
     uncorrelatable_list: Option<String>,
 }
 
@@ -104,7 +108,8 @@ impl SchemaRulesValidator {
                 let field = format!("{rule_path}.{name}");
                 match program {
                     Some(Ok(program)) => {
-                        // A message is made once, for the first broken rule.
+                        // The cost of a `messageExpression` counts only once, but a rule runs for
+                        // each value.
                         let times = if name == "rule" { max_evaluations } else { 1 };
                         let cost = program.cost().max.saturating_mul(times);
                         if cost > MAX_RULE_COST {
@@ -187,7 +192,8 @@ impl SchemaRulesValidator {
         }
     }
 
-    /// Checks each default as a new value and as an unchanged one.
+    /// Checks that each default value satisfies the rules. The rules run twice: as in a create, and
+    /// as in an update that does not change the value.
     fn validate_defaults(&mut self, schema: RawSchema<'_>, rules: &Rules, budget: &mut Budget) {
         if self.errors.len() >= MAX_REPORTED {
             return;
@@ -213,6 +219,7 @@ impl SchemaRulesValidator {
         }
     }
 
+    /// Calls `visit` while `field` is appended to the current path.
     fn with_field_path(&mut self, field: &str, visit: impl FnOnce(&mut Self)) {
         let path_length = self.path.len();
         self.path.push_str(field);
@@ -229,7 +236,7 @@ impl SchemaRulesValidator {
         }
     }
 
-    /// Checks the cost of all rules together.
+    /// Adds errors if the total cost of all rules exceeds the limit for a schema.
     fn validate_total_cost(&mut self, path: &str) {
         let total = self.total_cost;
         if total <= MAX_SCHEMA_COST {

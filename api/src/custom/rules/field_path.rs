@@ -1,9 +1,14 @@
-//! `fieldPath` of a rule: the field that an error names, relative to the rule's value.
+//! Parses the `fieldPath` of a validation rule.
+//!
+//! This path selects the field for which a violation is reported. It is relative to the value that
+//! the rule checks.
 
 use super::schema::RawSchema;
 
-/// The path as it is appended to that of the value: `.spec['a.b']` is `.spec.a.b` for a
-/// declared field, and `.spec[a.b]` for a key of a map. `None` unless the schema has it.
+/// Converts a `fieldPath` into the form that error messages use. For example, `.spec['a.b']`
+/// becomes `.spec.a.b` if `a.b` is a declared field, and `.spec[a.b]` if it is a key of a map.
+///
+/// Returns `None` if the path is malformed, or if the schema has no such field.
 pub(super) fn to_error_path(path: &str, schema: RawSchema<'_>) -> Option<String> {
     let mut remaining = path;
     let mut schema = schema;
@@ -38,7 +43,8 @@ pub(super) fn to_error_path(path: &str, schema: RawSchema<'_>) -> Option<String>
     Some(error_path)
 }
 
-/// The text up to the closing quote, and what follows it.
+/// Parses a name whose opening quote has already been read. Returns the unescaped name and the text
+/// after the closing quote, or `None` if the name is malformed.
 fn parse_quoted_name(text: &str) -> Option<(String, &str)> {
     let mut name = String::new();
     let mut chars = text.char_indices();

@@ -1,12 +1,14 @@
-//! CEL rules of custom resources (`x-kubernetes-validations`).
+//! Compiles and evaluates the CEL validation rules of custom resources
+//! (`x-kubernetes-validations`).
 //!
-//! The rules of a schema are compiled once, into a tree that has only the parts of the
-//! schema with rules below them. An object is checked from its root down; all its rules
-//! share one budget.
+//! The rules of a schema are compiled once, into a tree. The tree contains only those parts of the
+//! schema that have rules in or below them. An object is checked from its root down, and all of its
+//! rules share one cost budget.
 //!
-//! `oldSelf` is the value at the same place of the stored object. Items of a list have
-//! the same place only if the list has keys. A rule that a value has broken before is a
-//! warning as long as the value does not change (ratcheting).
+//! In a rule, `self` is the new value, and `oldSelf` is the value at the same path in the stored
+//! object. An item of a list has an old value only if the list has key fields. If a value violates
+//! a rule but is unchanged, the result is a warning instead of an error. Kubernetes calls this
+//! *ratcheting*.
 
 mod check;
 mod decl;
@@ -30,32 +32,34 @@ pub use definition::check_schema;
 #[derive(Debug)]
 pub struct Rules {
     decl: Arc<Decl>,
-    /// The type that errors show as the value, such as `object`.
+    /// The schema's `type`, such as `object`. Error messages show this name instead of the value.
     type_name: String,
     local_rules: Vec<CompiledRule>,
     properties: BTreeMap<Box<str>, Rules>,
     additional: Option<Box<Rules>>,
     items: Option<Box<Rules>>,
-    /// Rules in the branches of `allOf`, for the same value, by the branch's index.
+    /// The rules in the branches of `allOf`, each with the index of its branch. These rules check
+    /// the same value as `local_rules`.
     all_of: Vec<(usize, Rules)>,
 }
 
-/// A rule with its programs.
+/// One validation rule, with its compiled CEL expressions.
 #[derive(Debug)]
 struct CompiledRule {
     source: String,
     program: Result<Program, String>,
-    /// The message; may be empty.
+    /// The rule's fixed error message. It is empty if the rule has no `message`.
     message: String,
     message_program: Option<Result<Program, String>>,
     reason: String,
-    /// Path of the field that errors name, below the rule's value; `None` if it is invalid.
+    /// Path of the field for which errors are reported, relative to the value that the rule checks.
+    /// It is `None` if the rule's `fieldPath` is invalid.
     field_path: Option<String>,
     optional_old_self: bool,
 }
 
-/// The types of an object's fields, for the expressions of admission policies. Fields
-/// without a type are missing.
+/// Returns the name and CEL type of each field of a schema, for the expressions of admission
+/// policies. Fields without a type are left out.
 pub fn field_types(schema: &Value) -> Vec<(String, Type)> {
     let name_and_type = |(name, schema): (&String, RawSchema<'_>)| {
         Some((escape(name)?, decl::declare_type(schema, schema.is_embedded())?.ty()))
@@ -63,15 +67,15 @@ pub fn field_types(schema: &Value) -> Vec<(String, Type)> {
     RawSchema(schema).properties().filter_map(name_and_type).collect()
 }
 
-/// Types of the fields that expressions cannot name, by the schema's address. All branches of
-/// an `allOf` share them.
+/// A cache for the CEL types of fields whose names cannot be written in CEL. The key is the address
+/// of the field's schema. All branches of an `allOf` share this cache.
 type UnnameableFieldTypes = HashMap<*const Value, Option<Arc<Decl>>>;
 
-/// Variables by their index.
+/// The index of `oldSelf` among the variables of a rule. `self` has index 0.
 const OLD_SELF_INDEX: usize = 1;
 
 impl Rules {
-    /// Compiles the rules of a version's schema; `None` if it has none.
+    /// Compiles the rules in the schema of one CRD version. Returns `None` if there are no rules.
     pub fn new(schema: &Value) -> Option<Rules> {
         let schema = RawSchema(schema);
         if !schema.has_rules() {
@@ -85,7 +89,8 @@ impl Rules {
         )
     }
 
-    /// Fields by which items are found in the old list; without any they are not.
+    /// Returns the key fields by which a list item is matched with its old value. If there are no
+    /// key fields, the items have no old values.
     fn list_map_keys(&self) -> &[String] {
         match &self.decl.kind {
             DeclKind::List(ListDecl { order: ListOrder::Map(keys), .. }) => keys,
@@ -93,8 +98,10 @@ impl Rules {
         }
     }
 
-    /// Compiles the rules of `schema`. In a branch of `allOf`, `typed_schema` is the schema outside of
-    /// it, which declares the type.
+    /// Compiles the rules in and below `schema`. Returns `None` if there are no rules.
+    ///
+    /// `typed_schema` is the schema that declares the value's type. It is the same as `schema`,
+    /// except inside a branch of `allOf`, where it is the matching schema outside the branch.
     fn compile_schema(
         schema: RawSchema<'_>,
         typed_schema: RawSchema<'_>,
@@ -109,7 +116,8 @@ impl Rules {
             .filter(|(_, schema)| schema.has_rules())
             .filter_map(|(name, schema)| {
                 let typed_schema = typed_schema.property(name)?;
-                // A field whose name cannot be written has a type nevertheless.
+                // A field whose name cannot be written in CEL is missing from the parent's type.
+                // Its own rules still need a type, so that type is declared separately.
                 let declared = skiff_cel::escape(name)
                     .and_then(|name| decl.field(&name).map(|field| Arc::clone(&field.decl)));
                 let declare = || decl::declare_type(typed_schema, typed_schema.is_embedded());
@@ -180,7 +188,8 @@ impl CompiledRule {
         }
     }
 
-    /// The name of the rule in errors: its message, or the rule itself.
+    /// Returns the text that identifies the rule in errors: its message if it has one, and
+    /// otherwise its expression.
     fn name_in_errors(&self) -> &str {
         if self.message.is_empty() { &self.source } else { &self.message }
     }
@@ -190,7 +199,7 @@ impl CompiledRule {
     }
 }
 
-/// The variables `self` and `oldSelf`.
+/// Returns the CEL environment for a rule, which declares the variables `self` and `oldSelf`.
 fn rule_environment(decl: &Arc<Decl>, optional_old_self: bool) -> Env {
     let old_self_type = if optional_old_self { Type::optional(decl.ty()) } else { decl.ty() };
     expressions::env()

@@ -1,8 +1,8 @@
-//! The parts of a JSON schema that rules need.
+//! Accessors for those keywords of a JSON schema that CEL validation rules need.
 
 use serde_json::{Map, Value};
 
-/// A schema as it was written, and structural.
+/// A structural schema in the form of uncompiled JSON, as it is written in the CRD.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct RawSchema<'s>(pub(super) &'s Value);
 
@@ -23,7 +23,7 @@ impl<'s> RawSchema<'s> {
         self.0.get(name).and_then(Value::as_array).map_or(&[], Vec::as_slice)
     }
 
-    /// The schema in a field of this one.
+    /// Returns the schema that is nested under the keyword `name`, such as `items`.
     pub(super) fn child_schema(self, name: &str) -> Option<RawSchema<'s>> {
         self.0.get(name).filter(|schema| schema.is_object()).map(RawSchema)
     }
@@ -37,12 +37,13 @@ impl<'s> RawSchema<'s> {
         self.0.get("properties")?.get(name).map(RawSchema)
     }
 
-    /// Whether the value is a whole object with its own `kind` and `metadata`.
+    /// Whether this schema describes an embedded resource: a complete object with its own `kind`
+    /// and `metadata`.
     pub(super) fn is_embedded(self) -> bool {
         self.bool_keyword("x-kubernetes-embedded-resource")
     }
 
-    /// Whether there are rules here or below.
+    /// Whether this schema, or any schema nested in it, has CEL validation rules.
     pub(super) fn has_rules(self) -> bool {
         !self.list_keyword("x-kubernetes-validations").is_empty()
             || self.properties().any(|(_, schema)| schema.has_rules())

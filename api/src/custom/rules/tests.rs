@@ -3,7 +3,7 @@ use serde_json::{Value, json};
 use super::{Rules, check_schema};
 use crate::field::FieldReason;
 
-/// A schema with these properties of `spec` and one rule on `spec`.
+/// Builds a schema whose `spec` has the given properties and one validation rule.
 fn schema_with_rule(properties: Value, rule: Value) -> Value {
     json!({"type": "object", "properties": {"spec": {
         "type": "object", "properties": properties, "x-kubernetes-validations": [rule],
@@ -69,7 +69,7 @@ fn old_values_are_found_by_place_and_key() {
     let old = object("a", json!([port("x", 1), port("y", 2)]));
     assert!(errors_and_warnings(&schema, old.clone(), None).is_empty());
     assert!(errors_and_warnings(&schema, old.clone(), Some(old.clone())).is_empty());
-    // Another order is no change, and a new item has no old value.
+    // Reordering the items does not count as a change, and a new item has no old value.
     let moved = object("a", json!([port("y", 2), port("z", 3), port("x", 1)]));
     assert!(errors_and_warnings(&schema, moved, Some(old.clone())).is_empty());
     let changed = object("b", json!([port("x", 5)]));

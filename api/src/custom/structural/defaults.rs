@@ -1,4 +1,4 @@
-//! Default values in a schema.
+//! Validates the default values in the schema of a CRD.
 
 use serde_json::Value;
 
@@ -8,8 +8,8 @@ use crate::custom::schema::Schema;
 use crate::custom::validate;
 use crate::field::FieldError;
 
-/// Checks that the defaults are valid values without unknown fields. They share the limits
-/// of one object.
+/// Checks that each default is a valid value without unknown fields. All defaults together must
+/// stay within the size limit and the work budget of a single object.
 pub(super) fn check_defaults(
     schema: &Schema,
     defaulter: &mut Defaulter,

@@ -1,4 +1,5 @@
-//! Rules for the keywords of every schema, structural or not.
+//! Validates the keywords in the schema of a CRD. These checks apply whether or not the schema is
+//! structural.
 
 use std::collections::HashSet;
 
@@ -13,13 +14,14 @@ use crate::field::{Errors, Path};
 
 const SUPPORTED_TYPES: [&str; 6] = ["array", "boolean", "integer", "number", "object", "string"];
 
-/// Position of a schema, on which some rules depend.
+/// The position of a nested schema within the root schema. Some checks depend on this position.
 #[derive(Clone, Copy)]
 pub(super) struct SchemaPosition {
     is_root: bool,
-    /// Inside `apiVersion`, `kind` or `metadata` of an object.
+    /// Whether the schema describes an object's `apiVersion`, `kind` or `metadata`, or a part of
+    /// them.
     in_common_field: bool,
-    /// Reason for which defaults are forbidden.
+    /// If defaults are forbidden at this position, the end of the error message that explains why.
     no_defaults_reason: Option<&'static str>,
 }
 
@@ -28,7 +30,7 @@ impl SchemaPosition {
         SchemaPosition { is_root: true, in_common_field: false, no_defaults_reason: None };
 }
 
-/// Checks the rules that hold for every schema.
+/// Checks that a schema and all of its nested schemas use only supported keywords and values.
 pub(super) fn check_keywords(
     schema: &Map<String, Value>,
     path: &Path<'_>,
@@ -135,7 +137,8 @@ pub(super) fn check_keywords(
     check_cel_rule_fields(schema, path, errors);
 }
 
-/// Checks the type of a map or list for server-side apply.
+/// Checks `x-kubernetes-map-type`, `x-kubernetes-list-type` and the keys of a list. These keywords
+/// control how server-side apply merges a value.
 fn check_map_and_list_types(schema: &Map<String, Value>, path: &Path<'_>, errors: &mut Errors) {
     let kind = string_keyword(schema, "type");
     for (name, wanted, values) in [
@@ -226,7 +229,7 @@ fn check_list_map_keys(
     let required = items.get("required").and_then(Value::as_array).into_iter().flatten();
     let required: HashSet<&str> = required.filter_map(Value::as_str).collect();
     for key in keys {
-        // These two errors quote all keys, so there is only one.
+        // Each of the next two errors quotes all keys, so stop after the first such error.
         if !seen.insert(key) {
             return errors.invalid(keys_path, json!(keys), "must not contain duplicate entries");
         }
@@ -252,7 +255,8 @@ fn check_list_map_keys(
     }
 }
 
-/// Checks the fields of CEL rules, apart from the expressions.
+/// Checks the fields of each CEL validation rule, such as `message`. This does not compile the
+/// expressions.
 fn check_cel_rule_fields(schema: &Map<String, Value>, path: &Path<'_>, errors: &mut Errors) {
     const REASONS: [&str; 4] =
         ["FieldValueDuplicate", "FieldValueForbidden", "FieldValueInvalid", "FieldValueRequired"];

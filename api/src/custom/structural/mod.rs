@@ -1,8 +1,8 @@
-//! Rules for the schemas of CustomResourceDefinitions, with upstream's messages.
+//! Validates the schema in a CustomResourceDefinition (CRD), with the same messages as Kubernetes.
 //!
-//! A structural schema gives every field one type, outside of `allOf`, `anyOf`,
-//! `oneOf` and `not`. Only then is it clear which fields to prune and to default, and
-//! how clients merge lists.
+//! The schema must be *structural*: it must declare one type for every field, outside of `allOf`,
+//! `anyOf`, `oneOf` and `not`. Only then is it clear which fields are pruned, which fields get
+//! defaults, and how clients merge lists.
 
 mod defaults;
 mod keywords;
@@ -21,8 +21,8 @@ use super::rules::check_schema;
 use super::schema::Schema;
 use crate::field::{Errors, FieldError, Path};
 
-/// Fields that a root schema may have beside a `status` subresource, as upstream's
-/// message lists them.
+/// The keywords that a root schema may have if the `status` subresource is enabled. Each keyword is
+/// paired with the name that Kubernetes' error message uses for it.
 const ROOT_KEYWORDS_WITH_STATUS: &[(&str, &str)] = &[
     ("description", "Description"),
     ("type", "Type"),
@@ -48,13 +48,13 @@ const ROOT_KEYWORDS_WITH_STATUS: &[(&str, &str)] = &[
     ("x-kubernetes-validations", "XValidations"),
 ];
 
-/// Greatest number of reported errors.
+/// Maximum number of errors that are reported for one schema.
 const MAX_REPORTED: usize = 100;
 
 const BRANCH_KEYWORDS: [&str; 3] = ["allOf", "anyOf", "oneOf"];
 
-/// Checks an `openAPIV3Schema` at a path. `has_status` tells whether the version has
-/// the subresource `status`.
+/// Validates an `openAPIV3Schema` that is located at `path` in a CRD. `has_status` is true if the
+/// schema's version enables the `status` subresource.
 pub(crate) fn validate_crd_schema(
     schema: &Value,
     path: &Path<'_>,
@@ -90,7 +90,7 @@ pub(crate) fn validate_crd_schema(
     if all_errors.is_empty() {
         all_errors = check_schema(schema, &path.to_string());
     }
-    // Problems of the same field may come from two rules.
+    // Remove duplicates, because two checks can report the same problem for the same field.
     let mut seen = HashSet::new();
     all_errors.retain(|error| seen.insert((error.field.clone(), error.detail.clone())));
     all_errors.truncate(MAX_REPORTED);
@@ -112,6 +112,8 @@ fn object_keyword<'a>(
     schema.get(name).and_then(Value::as_object)
 }
 
+/// Iterates over the objects in the list `name`, such as the branches of `allOf`, with their
+/// indexes.
 fn objects_in_list<'a>(
     schema: &'a Map<String, Value>,
     name: &str,
@@ -153,6 +155,7 @@ fn check_root_with_status_subresource(
     }
 }
 
+/// Whether a schema describes the whole object, the items of a list, or a field.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum SchemaLevel {
     Root,
@@ -160,7 +163,8 @@ enum SchemaLevel {
     Field,
 }
 
-/// Checks that every value has one type, and that `x-kubernetes-` fields agree.
+/// Checks that a schema is structural: each value has one type, and the `x-kubernetes-*` keywords
+/// do not contradict each other.
 fn check_structural(
     schema: &Map<String, Value>,
     level: SchemaLevel,
@@ -252,7 +256,7 @@ fn check_structural(
     }
 }
 
-/// Whether the schema of `metadata` describes more than the two names.
+/// Whether the schema of `metadata` specifies anything other than `name` and `generateName`.
 fn restricts_metadata(schema: &Map<String, Value>) -> bool {
     schema.iter().any(|(name, value)| match (name.as_str(), value) {
         ("type" | "description" | "title" | "default", _) | (_, Value::Null) => false,
@@ -268,8 +272,11 @@ fn has_int_or_string_any_of(schema: &Map<String, Value>) -> bool {
     schema.get("anyOf") == Some(&json!([{"type": "integer"}, {"type": "string"}]))
 }
 
-/// Checks `allOf`, `anyOf`, `oneOf` and `not`. The two flags except the
-/// form of integers or strings, here and in the first of `allOf`.
+/// Checks the branches of `allOf`, `anyOf`, `oneOf` and `not`.
+///
+/// A branch must not declare a type, except in `anyOf: [{type: integer}, {type: string}]`.
+/// `skip_any_of` is true if `schema` has this special `anyOf`. `skip_first_all_of` is true if the
+/// first branch of its `allOf` has it.
 fn check_branches(
     schema: &Map<String, Value>,
     skip_any_of: bool,
@@ -292,7 +299,8 @@ fn check_branches(
     }
 }
 
-/// Checks a branch, which may only limit values.
+/// Checks one branch of a keyword such as `anyOf`. A branch may only restrict values, so it must
+/// not declare types, defaults or descriptions.
 fn check_branch(
     schema: &Map<String, Value>,
     skip_any_of: bool,
@@ -337,8 +345,9 @@ fn check_branch(
     }
 }
 
-/// Checks that what branches describe is described outside of them too. `outer` is the
-/// schema of the same value outside. As upstream, only the branches of the root count.
+/// Checks that each field or item that a branch mentions is also declared outside the branches.
+/// `outer` is the schema for the same value outside the branches. As in Kubernetes, only the
+/// branches of the root schema are checked.
 fn check_declared_outside_branches(
     schema: &Map<String, Value>,
     outer: Option<&Map<String, Value>>,

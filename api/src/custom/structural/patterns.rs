@@ -1,4 +1,4 @@
-//! Regular expressions in a schema: their syntax and their total size.
+//! Validates the regular expressions in the schema of a CRD: their syntax and their total size.
 
 use std::collections::HashSet;
 
@@ -11,14 +11,14 @@ use super::{
 };
 use crate::field::{Errors, Path};
 
-/// Greatest size of all regular expressions in a schema.
+/// Maximum total size of all regular expressions in a schema, measured in automaton states.
 const MAX_STATES: usize = 500_000;
 
-/// Most work for compiling them, in nanoseconds.
+/// Maximum estimated time for compiling all regular expressions in a schema, in nanoseconds.
 const MAX_COMPILE_WORK: usize = 3_000_000_000;
 
-/// Regular expressions that are known to be valid, and the sum of their sizes. Generated
-/// schemas have few distinct ones.
+/// Validates regular expressions and adds up their sizes. Each valid expression is remembered and
+/// counted only once, because generated schemas repeat a few expressions many times.
 #[derive(Default)]
 pub(super) struct PatternValidator<'a> {
     valid: HashSet<&'a str>,
@@ -27,7 +27,7 @@ pub(super) struct PatternValidator<'a> {
 }
 
 impl<'a> PatternValidator<'a> {
-    /// Checks the regular expressions of a schema.
+    /// Checks the `pattern` of a schema and of all schemas that are nested in it.
     pub(super) fn check_patterns(
         &mut self,
         schema: &'a Map<String, Value>,

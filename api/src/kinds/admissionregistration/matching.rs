@@ -1,4 +1,6 @@
-//! Rules and match conditions of webhooks and admission policies.
+//! Defaults and validation for the fields that select which requests a webhook or an admission
+//! policy handles, such as rules and match conditions. The checks of a policy's parameter kind and
+//! variables are here too.
 
 use std::cell::LazyCell;
 use std::collections::HashSet;
@@ -21,7 +23,8 @@ use crate::validation::names;
 
 const OPERATIONS: [&str; 5] = ["*", "CONNECT", "CREATE", "DELETE", "UPDATE"];
 
-/// Compiles the expression in the field `expression` of `path`.
+/// Checks that the CEL expression `source` compiles and has one of the `wanted` result types. An
+/// error is reported for the field `expression` below `path`.
 pub(super) fn validate_cel_expression(
     errors: &mut Errors,
     env: &Env,
@@ -68,7 +71,8 @@ pub(super) fn validate_match_resources(
     );
 }
 
-/// Checks a rule. Those of webhooks are rules without names.
+/// Validates a rule that selects requests. A webhook's rule is checked as a rule without
+/// `resourceNames`.
 pub(super) fn validate_rule(errors: &mut Errors, rule: &NamedRuleWithOperations, path: &Path<'_>) {
     let resource_names = list(&rule.resource_names);
     let names_path = path.child("resourceNames");
@@ -106,7 +110,8 @@ pub(super) fn validate_rule(errors: &mut Errors, rule: &NamedRuleWithOperations,
     errors.one_of(&path.child("scope"), rule.scope.as_deref(), &["*", "Cluster", "Namespaced"]);
 }
 
-/// Refuses resources that a wildcard covers. As upstream, the order matters.
+/// Validates a rule's `resources`, and rejects entries that a wildcard already covers. As in
+/// Kubernetes, the result depends on the order of the entries.
 fn validate_rule_resources(errors: &mut Errors, resources: &[String], path: &Path<'_>) {
     if resources.is_empty() {
         errors.required(path, "");
@@ -136,7 +141,8 @@ fn validate_rule_resources(errors: &mut Errors, resources: &[String], path: &Pat
     }
 }
 
-/// As [`match_resources`], for mutations: a deletion has no object to change.
+/// Like [`validate_match_resources`], but for mutating policies. It also rejects the operation
+/// `DELETE`, because a deletion has no object to change.
 pub(super) fn validate_mutating_match_resources(
     errors: &mut Errors,
     resources: &MatchResources,
@@ -150,7 +156,8 @@ pub(super) fn validate_mutating_match_resources(
     }
 }
 
-/// Checks the kind of a policy's parameters.
+/// Validates `spec.paramKind`, which specifies the kind of the objects that contain a policy's
+/// parameters.
 pub(super) fn validate_param_kind(errors: &mut Errors, kind: &ParamKind) {
     let path = SPEC.child("paramKind");
     errors.required_format(&path.child("apiVersion"), text(&kind.api_version), |value| {
@@ -174,7 +181,8 @@ fn is_cel_identifier(name: &str) -> bool {
         && !RESERVED.split(' ').any(|word| word == name)
 }
 
-/// Checks the variables of a policy, and declares them for its expressions.
+/// Validates a policy's variables, and declares them in `options`, so that the policy's expressions
+/// can use them.
 pub(super) fn validate_and_declare_variables(
     errors: &mut Errors,
     variables: &[Variable],
@@ -200,7 +208,8 @@ pub(super) fn validate_and_declare_variables(
     }
 }
 
-/// Checks match conditions. Those of policies with parameters may read them.
+/// Validates match conditions. If `has_params` is true, their CEL expressions may read the policy's
+/// parameters.
 pub(super) fn validate_match_conditions(
     errors: &mut Errors,
     conditions: &[MatchCondition],

@@ -1,4 +1,5 @@
-//! admissionregistration.k8s.io: admission webhooks and policies.
+//! The API group `admissionregistration.k8s.io`, which contains admission webhooks and admission
+//! policies.
 
 mod matching;
 mod mutating_admission_policy;
@@ -14,10 +15,11 @@ use crate::validation::{MetaRules, names};
 
 const META: MetaRules = MetaRules::cluster(names::subdomain_name);
 
-/// Fields that all entries of the group share.
+/// The base for the catalogue entries of this API group. It contains the fields that they share.
 const ADMISSION: Resource = Resource { group: "admissionregistration.k8s.io", ..Resource::BASE };
 
-/// The view of a `v1beta1` kind as `v1`, which Kubernetes 1.36 adds with the same fields.
+/// Describes how a kind that is stored as `v1beta1` is also served as `v1`. Kubernetes 1.36 adds
+/// `v1` with the same fields, so no conversion is needed.
 const fn v1_view_of_v1beta1(plural: &'static str) -> Legacy {
     Legacy {
         current: (ADMISSION.group, "v1beta1", plural),

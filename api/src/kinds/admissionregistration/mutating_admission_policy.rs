@@ -1,4 +1,4 @@
-//! MutatingAdmissionPolicy: CEL expressions that change objects.
+//! The kind MutatingAdmissionPolicy, which uses CEL expressions to change objects during admission.
 
 use k8s_openapi::api::admissionregistration::v1beta1::{MutatingAdmissionPolicy, Mutation};
 use serde::Serialize;
@@ -31,7 +31,9 @@ pub(crate) const ENTRY: Resource = Resource {
     ..ADMISSION
 };
 
-/// A part of a `v1beta1` object as the same part of `v1`, which has the same fields.
+/// Converts a value, through JSON, into another type that has the same fields. For example, this
+/// turns a part of a `v1beta1` object into the `v1` type. Returns the default value if the
+/// conversion fails.
 pub(super) fn convert_via_json<T: DeserializeOwned + Default>(part: &impl Serialize) -> T {
     skiff_codec::decode(&json(part)).unwrap_or_default()
 }

@@ -1,4 +1,5 @@
-//! MutatingAdmissionPolicyBinding: the objects and parameters of a policy.
+//! The kind MutatingAdmissionPolicyBinding, which specifies the objects to which a policy applies,
+//! and the policy's parameters.
 
 use k8s_openapi::api::admissionregistration::v1beta1::MutatingAdmissionPolicyBinding;
 

@@ -1,4 +1,5 @@
-//! MutatingWebhookConfiguration: webhooks that may change objects.
+//! The kind MutatingWebhookConfiguration, which registers admission webhooks that may change
+//! objects.
 
 use k8s_openapi::api::admissionregistration::v1::MutatingWebhookConfiguration;
 

@@ -1,6 +1,6 @@
-//! ValidatingAdmissionPolicy: CEL rules that accept or refuse requests.
+//! The kind ValidatingAdmissionPolicy, which uses CEL expressions to accept or reject requests.
 //!
-//! `skiff-apiserver` enforces them; see its `admission/cel_policy/`.
+//! The crate `skiff-apiserver` enforces these policies in its directory `admission/cel_policy/`.
 
 use k8s_openapi::api::admissionregistration::v1::{AuditAnnotation, ValidatingAdmissionPolicy};
 use serde_json::Value;

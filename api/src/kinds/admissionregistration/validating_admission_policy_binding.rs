@@ -1,4 +1,5 @@
-//! ValidatingAdmissionPolicyBinding: the objects and parameters of a policy.
+//! The kind ValidatingAdmissionPolicyBinding, which specifies the objects to which a policy
+//! applies, and the policy's parameters.
 
 use std::collections::HashSet;
 

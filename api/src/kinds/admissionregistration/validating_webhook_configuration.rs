@@ -1,4 +1,5 @@
-//! ValidatingWebhookConfiguration: webhooks that accept or refuse requests.
+//! The kind ValidatingWebhookConfiguration, which registers admission webhooks that accept or
+//! reject requests.
 
 use k8s_openapi::api::admissionregistration::v1::ValidatingWebhookConfiguration;
 

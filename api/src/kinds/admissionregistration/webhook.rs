@@ -1,5 +1,5 @@
-//! Defaults, validation and columns of webhooks, for both kinds of webhook
-//! configuration.
+//! Defaults, validation and table columns that MutatingWebhookConfiguration and
+//! ValidatingWebhookConfiguration share.
 
 use std::collections::HashSet;
 
@@ -21,14 +21,14 @@ use crate::validation::webhook::{validate_review_versions, validate_webhook_clie
 
 const WEBHOOKS: Path<'static> = Path::root("webhooks");
 
-/// Allowed side effects of a new webhook. A webhook that was created through an
-/// old API version may keep others.
+/// The values of `sideEffects` that a new webhook may have. A webhook that was created through an
+/// old API version may keep other values.
 pub(super) const NO_SIDE_EFFECTS: &[&str] = &["None", "NoneOnDryRun"];
 
 const ANY_SIDE_EFFECTS: &[&str] = &["None", "NoneOnDryRun", "Some", "Unknown"];
 
-/// Fills in the fields of both webhook types. A macro, since the types share
-/// field names but no trait.
+/// Sets the defaults that mutating and validating webhooks share. This is a macro, because the two
+/// types have the same field names but no common trait.
 macro_rules! default_webhook {
     ($webhook:expr) => {
         fill(&mut $webhook.failure_policy, "Fail".to_owned());
@@ -40,14 +40,14 @@ macro_rules! default_webhook {
     };
 }
 
-/// Fills in a ValidatingWebhookConfiguration.
+/// Sets the defaults of each webhook in a ValidatingWebhookConfiguration.
 pub(super) fn set_validating_webhook_defaults(configuration: &mut ValidatingWebhookConfiguration) {
     for webhook in configuration.webhooks.iter_mut().flatten() {
         default_webhook!(webhook);
     }
 }
 
-/// Fills in a MutatingWebhookConfiguration.
+/// Sets the defaults of each webhook in a MutatingWebhookConfiguration.
 pub(super) fn set_mutating_webhook_defaults(configuration: &mut MutatingWebhookConfiguration) {
     for webhook in configuration.webhooks.iter_mut().flatten() {
         default_webhook!(webhook);
@@ -67,7 +67,7 @@ fn set_client_and_rule_defaults(
     }
 }
 
-/// Common fields of both webhook types.
+/// The fields that mutating and validating webhooks have in common.
 struct CommonWebhookFields<'a> {
     name: &'a str,
     client: &'a WebhookClientConfig,
@@ -82,7 +82,7 @@ struct CommonWebhookFields<'a> {
     objects: Option<&'a LabelSelector>,
 }
 
-/// Converts either webhook type to [`Webhook`].
+/// Collects the [`CommonWebhookFields`] of a mutating or validating webhook.
 macro_rules! shared {
     ($hook:expr) => {
         CommonWebhookFields {
@@ -101,6 +101,8 @@ macro_rules! shared {
     };
 }
 
+/// Returns the values of `sideEffects` that an update may use, given the values of the stored
+/// webhooks. All values are allowed if a stored webhook has a value that new webhooks may not have.
 pub(super) fn allowed_side_effects_on_update<'a>(
     mut old: impl Iterator<Item = &'a str>,
 ) -> &'static [&'static str] {

@@ -1,4 +1,5 @@
-//! Validation of the conversion between the versions of a definition.
+//! Validates the settings that tell the API server how to convert custom resources between the
+//! versions of a CRD.
 
 use k8s_openapi::api::admissionregistration::v1::WebhookClientConfig;
 use serde_json::Value;
@@ -8,7 +9,8 @@ use crate::field::{Errors, SPEC};
 use crate::untyped::text;
 use crate::validation::webhook::{validate_review_versions, validate_webhook_client_config};
 
-/// Checks `spec.conversion`. The API server reads the `caBundle`.
+/// Validates a CRD's `spec.conversion`. The content of the `caBundle` is not checked here, because
+/// the API server checks it during admission.
 pub(super) fn validate(errors: &mut Errors, spec: &Value) {
     let conversion = &spec["conversion"];
     let path = SPEC.child("conversion");

@@ -1,8 +1,9 @@
-//! CustomResourceDefinition.
+//! The kind CustomResourceDefinition (CRD), which adds a new kind to the API.
 //!
-//! Definitions are large and consist of schemas, so they are read by their shape and
-//! stay JSON. The server computes accepted names and conditions with the write
-//! ([`crate::custom::conditions`]), since they depend on the other definitions.
+//! CRDs are large and consist mostly of schemas. They therefore remain JSON values, and are checked
+//! against their shape instead of being decoded into a Rust type. A CRD's accepted names and
+//! conditions depend on the other CRDs, so the API server computes them when it writes the CRD
+//! ([`crate::custom::conditions`]).
 
 use serde_json::{Map, Value, json};
 
@@ -74,7 +75,8 @@ impl Behaviour for CrdBehaviour {
         prepare::restrict(config, part, &Rules::FULL);
     }
 
-    /// The objects of the kind are deleted before its definition.
+    /// Marks the CRD as terminating and adds a finalizer, so that its custom resources are deleted
+    /// before the CRD itself.
     fn prepare_delete(&self, object: &mut Value, now: &str) {
         conditions::terminate(object, now);
         let Value::Object(map) = object else { return };
@@ -115,7 +117,8 @@ impl Behaviour for CrdBehaviour {
     }
 }
 
-/// The name of the storage version, if there is one.
+/// Returns a list with the name of the CRD's storage version. The list is empty if no version is
+/// marked as the storage version.
 fn storage_version_as_list(object: &Value) -> Vec<String> {
     let versions = object.pointer("/spec/versions").and_then(Value::as_array);
     let storage = versions.into_iter().flatten().find(|version| version["storage"] == true);
@@ -137,7 +140,7 @@ fn set_defaults(object: &mut Value) {
         fill("listKind", format!("{kind}List"));
     }
     for version in spec.get_mut("versions").and_then(Value::as_array_mut).into_iter().flatten() {
-        // The type has no fields.
+        // The settings of the `status` subresource have no fields, so remove any content.
         if let Some(Value::Object(status)) = version.pointer_mut("/subresources/status") {
             status.clear();
         }
@@ -159,7 +162,8 @@ fn set_default_service_port(service: &mut Map<String, Value>) {
     }
 }
 
-/// Removes `items` that are neither a schema nor a list, as Go's decoder does.
+/// Removes each `items` field that is neither an object nor a list from the schema and its nested
+/// schemas. The Go decoder of Kubernetes does the same.
 fn drop_scalar_items(schema: &mut Value) {
     let Value::Object(schema) = schema else { return };
     schema.retain(|key, value| key != "items" || value.is_object() || value.is_array());

@@ -1,4 +1,4 @@
-//! The group `apiextensions.k8s.io`.
+//! The API group `apiextensions.k8s.io`, which contains the kind CustomResourceDefinition (CRD).
 
 mod conversion;
 mod definition;

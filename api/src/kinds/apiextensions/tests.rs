@@ -16,7 +16,8 @@ fn widgets_crd() -> Value {
     })
 }
 
-/// The object after reading, defaults and preparation, and its unknown fields.
+/// Decodes a CRD, sets its defaults and prepares it for creation. Returns the CRD and the paths of
+/// its unknown fields.
 fn decode_and_prepare(mut object: Value) -> (Value, Vec<String>) {
     let kind = find("apiextensions.k8s.io", "v1", "customresourcedefinitions").unwrap();
     let unknown = kind.decode(&mut object).unwrap();
@@ -39,7 +40,7 @@ fn definitions_get_names_and_a_stored_version() {
     assert_eq!(object["spec"]["names"]["listKind"], "WidgetList");
     assert_eq!(object["spec"]["conversion"], json!({"strategy": "None"}));
     assert_eq!(object["status"], json!({"storedVersions": ["v1"]}));
-    // Go writes whole numbers without a fraction.
+    // Go serializes a whole number without a decimal point, so `1.0` must become `1`.
     let schema = &object["spec"]["versions"][0]["schema"]["openAPIV3Schema"];
     assert_eq!(schema["properties"]["spec"]["properties"]["size"]["minimum"].to_string(), "1");
 }

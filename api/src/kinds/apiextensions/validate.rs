@@ -1,7 +1,8 @@
-//! Validation of CustomResourceDefinitions.
+//! Validates CustomResourceDefinitions (CRDs).
 //!
-//! Upstream checks an internal version, in which what all versions of a definition have
-//! in common stands once. Its messages name those fields: with a single version the
+//! Kubernetes validates an internal form of a CRD. In that form, a field that is the same in all
+//! versions appears only once, directly below `spec`. Error messages use the field paths of that
+//! form, and Skiff uses the same paths. For example, if a CRD has a single version, the path of its
 //! schema is `spec.validation.openAPIV3Schema`.
 
 use std::collections::HashSet;
@@ -19,14 +20,14 @@ use crate::meta;
 use crate::untyped::{items, text};
 use crate::validation::{MetaRules, generic_create, names, ratchet};
 
-/// Greatest number of selectable fields of a version.
+/// The maximum number of `selectableFields` in one version of a CRD.
 const MAX_SELECTABLE_FIELDS: usize = 8;
 
-/// Rules for a new definition.
+/// Validates a new CRD, and returns all errors.
 pub(super) fn errors_on_create(object: &Value) -> Vec<FieldError> {
     let mut errors = match skiff_codec::decode::<ObjectMeta>(&object["metadata"]) {
         Ok(meta) => generic_create(&meta, MetaRules::cluster(names::subdomain_name)),
-        // Reading the object has refused such metadata.
+        // Metadata that cannot be decoded was already rejected when the object was read.
         Err(_) => Vec::new(),
     };
     let mut name_errors = Errors::new();
@@ -41,7 +42,7 @@ pub(super) fn errors_on_create(object: &Value) -> Vec<FieldError> {
     errors
 }
 
-/// Rules for a change.
+/// Validates an update of the CRD `old`, and returns all errors.
 pub(super) fn errors_on_update(object: &Value, old: &Value, part: Part) -> Vec<FieldError> {
     let mut errors = validate_metadata_update(object, old);
     if part == Part::Status {
@@ -77,6 +78,7 @@ pub(super) fn errors_on_update(object: &Value, old: &Value, part: Part) -> Vec<F
     errors
 }
 
+/// Runs the checks that apply to both creates and updates. `old` is the stored CRD in an update.
 fn errors_on_create_or_update(object: &Value, old: Option<&Value>) -> Vec<FieldError> {
     let mut errors = Errors::new();
     let spec = &object["spec"];
@@ -149,7 +151,8 @@ fn validate_crd_names(names: &Value, path: &Path<'_>, errors: &mut Errors) {
     }
 }
 
-/// Whether a field is the same in all versions, so that upstream shows it at the top.
+/// Returns whether all versions have the field `name` with the same value. Kubernetes reports
+/// errors in such a field directly below `spec`.
 fn is_same_in_all_versions(versions: &[Value], name: &str) -> bool {
     let first = versions.first().and_then(|version| version.get(name));
     first.is_some() && versions.iter().all(|version| version.get(name) == first)
@@ -178,7 +181,7 @@ fn errors_in_versions(spec: &Value, old: Option<&Value>) -> Vec<FieldError> {
                 path.child(name)
             }
         };
-        // What all versions share is checked once.
+        // A field that is the same in all versions is checked only in the first version.
         let is_already_checked = |name: &str| index > 0 && is_same_in_all_versions(versions, name);
         validate_deprecation_warning(version, &path, &mut errors);
         match version.pointer("/schema/openAPIV3Schema") {
@@ -187,7 +190,8 @@ fn errors_in_versions(spec: &Value, old: Option<&Value>) -> Vec<FieldError> {
                 errors.required(&path, "schemas are required");
             }
             None => {}
-            // A schema that was accepted before stays valid, and need not be read again.
+            // Skip a schema that was already checked, either in the first version or when the
+            // stored CRD was written.
             Some(_) if is_already_checked("schema") || is_schema_unchanged(version, old) => {}
             Some(_) if preserves_unknown_fields => {}
             Some(schema) => {
@@ -239,11 +243,13 @@ fn errors_in_versions(spec: &Value, old: Option<&Value>) -> Vec<FieldError> {
     all_errors
 }
 
-/// The names of versions, in place of whole schemas in a message.
+/// Returns the names of a CRD's versions. Error messages show these names instead of the versions
+/// with their whole schemas.
 fn version_names(versions: &[Value]) -> Value {
     versions.iter().map(|version| version["name"].clone()).collect()
 }
 
+/// Returns whether the stored spec `old` has a version with the same name and the same schema.
 fn is_schema_unchanged(version: &Value, old: Option<&Value>) -> bool {
     let old = old.map_or(&[][..], |old| items(&old["versions"]));
     let has_same_name_and_schema =
@@ -271,6 +277,7 @@ fn validate_deprecation_warning(version: &Value, path: &Path<'_>, errors: &mut E
     }
 }
 
+/// Checks that a JSON path starts with a dot. Returns `true` if the path is valid.
 fn validate_simple_json_path(value: &str, path: &Path<'_>, errors: &mut Errors) -> bool {
     if !value.starts_with('.') {
         errors.invalid(path, value, "must be a simple json path starting with .");
@@ -390,13 +397,13 @@ fn validate_stored_versions(object: &Value, errors: &mut Errors) {
     }
 }
 
-/// The meaning of the annotation [`APPROVED`].
+/// The state of a CRD's API approval, as given by the annotation [`APPROVED`].
 #[derive(Clone, Copy, PartialEq)]
 enum ApiApprovalState {
     Missing,
-    /// A reason that starts with "unapproved".
+    /// The annotation starts with "unapproved", which bypasses the need for an approval.
     Bypassed,
-    /// The URL of the approval.
+    /// The annotation contains a URL, which points to the approval.
     Granted,
     Invalid,
 }
@@ -412,7 +419,8 @@ impl ApiApprovalState {
     }
 }
 
-/// Kinds in the groups of Kubernetes itself need an approval, or a reason without one.
+/// Validates the approval annotation. A CRD in an API group that belongs to Kubernetes needs either
+/// the URL of an approval or a reason why it has no approval.
 fn validate_api_approval(object: &Value, old: Option<&Value>, errors: &mut Errors) {
     let annotation = meta::annotation(object, APPROVED).unwrap_or_default();
     let state = ApiApprovalState::from_annotation(annotation);

@@ -1,8 +1,8 @@
-//! APIService: the server of a group version.
+//! The kind APIService, which specifies the server that serves one version of an API group.
 //!
-//! The API server keeps an object for each group version that it serves itself. An
-//! object that names a service makes another server in the cluster serve the group
-//! version; the API server checks it and writes the condition `Available`.
+//! The API server keeps an APIService for each group version that it serves itself. If an
+//! APIService refers to a Service, another server in the cluster serves that group version. The API
+//! server checks that other server, and writes the result into the condition `Available`.
 
 use k8s_openapi::kube_aggregator::pkg::apis::apiregistration::v1::{
     APIService, APIServiceCondition, APIServiceSpec,
@@ -40,15 +40,15 @@ const ENTRY: Resource = Resource {
     ..Resource::BASE
 };
 
-/// Fills in an APIService: the port of its service.
+/// Sets the port of the Service that an APIService refers to. The default is 443.
 fn set_defaults(service: &mut APIService) {
     if let Some(service) = service.spec.as_mut().and_then(|spec| spec.service.as_mut()) {
         service.port.get_or_insert(443);
     }
 }
 
-/// Sets the condition `Available` of an object without a service. All others get it
-/// after the first check.
+/// Sets the condition `Available` to true if the APIService is local, which means that it refers to
+/// no Service. Other APIServices get this condition after the API server has checked their Service.
 fn mark_available_if_local(service: &mut APIService) {
     if service.spec.as_ref().is_some_and(|spec| spec.service.is_some()) {
         return;
@@ -63,7 +63,8 @@ fn mark_available_if_local(service: &mut APIService) {
 }
 
 impl Validate for APIService {
-    /// The core group's object is named `v1.`, which is no domain name.
+    /// Names only have to be valid path segments, because the core group's APIService is named
+    /// `v1.`, which is not a valid domain name.
     const META: MetaRules = MetaRules::cluster(names::path_segment_name);
 
     fn validate(errors: &mut Errors, service: &Self) {
@@ -226,8 +227,8 @@ mod tests {
         }
     }
 
-    /// The manifest of metrics-server names a service for a group version that this
-    /// server serves itself.
+    /// This update must be allowed, because the manifest of metrics-server sets a Service for a
+    /// group version that Skiff's API server serves itself.
     #[test]
     fn a_local_group_version_may_name_a_service() {
         let local = api_service_with_spec(json!({"service": null}));

@@ -1,5 +1,5 @@
-//! ControllerRevision: a stored revision of a DaemonSet's or StatefulSet's
-//! template.
+//! The kind ControllerRevision, which stores one revision of the pod template of a DaemonSet or
+//! StatefulSet.
 
 use k8s_openapi::api::apps::v1::ControllerRevision;
 
@@ -28,7 +28,7 @@ impl Validate for ControllerRevision {
         errors.non_negative(&Path::root("revision"), revision.revision);
     }
 
-    /// Checks an update of a ControllerRevision: what it remembers stays.
+    /// Validates an update of a ControllerRevision. The field `data` is immutable.
     fn validate_update(errors: &mut Errors, new: &Self, old: &Self, _: Part) {
         if new.data != old.data {
             let data = new.data.as_ref().map(json).unwrap_or_default();

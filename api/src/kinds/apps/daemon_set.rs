@@ -1,4 +1,4 @@
-//! DaemonSet: one pod on every matching node.
+//! The kind DaemonSet, which runs one pod on every matching node.
 
 use k8s_openapi::api::apps::v1::{DaemonSet, DaemonSetSpec, RollingUpdateDaemonSet};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
@@ -53,7 +53,8 @@ fn set_defaults(daemon_set: &mut DaemonSet) {
     defaults::fill_pod_template(&mut spec.template);
 }
 
-/// Counts the changes of the template in an annotation, which pods get as a label.
+/// Updates the annotation that contains a DaemonSet's template generation. The generation grows by
+/// one whenever the pod template changes, and the DaemonSet's pods get it as a label.
 pub(crate) fn update_template_generation(new: &mut Value, old: Option<&Value>) {
     const KEY: &str = "deprecated.daemonset.template.generation";
     let annotated = annotation(old.unwrap_or(new), KEY).and_then(|value| value.parse::<i64>().ok());
@@ -119,8 +120,8 @@ fn validate_spec(errors: &mut Errors, spec: &DaemonSetSpec) {
     errors.counts(&SPEC, &[("revisionHistoryLimit", spec.revision_history_limit)]);
 }
 
-/// Checks that each node either loses its old pod first or gets its new one
-/// first.
+/// Validates the settings of a rolling update. Exactly one of `maxUnavailable` and `maxSurge` must
+/// be non-zero, so that a node either loses its old pod first or gets its new pod first.
 fn validate_rolling_update(errors: &mut Errors, rolling: &RollingUpdateDaemonSet, path: &Path<'_>) {
     let zero = IntOrString::Int(0);
     let unavailable = rolling.max_unavailable.as_ref().unwrap_or(&zero);

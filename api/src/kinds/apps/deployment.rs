@@ -1,5 +1,5 @@
-//! Deployment: replicated pods, replaced step by step when their template
-//! changes.
+//! The kind Deployment, which runs replicated pods and replaces them step by step when the pod
+//! template changes.
 
 use k8s_openapi::api::apps::v1::{Deployment, DeploymentSpec, RollingUpdateDeployment};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;

@@ -1,5 +1,5 @@
-//! apps: workloads that keep pods running. This file holds the rules that they
-//! share, for selectors, pod templates and replicas.
+//! The API group `apps`, which contains the workloads that keep pods running. This file has the
+//! validation rules that these workloads share for selectors, pod templates and replica counts.
 
 mod controller_revision;
 pub(crate) mod daemon_set;
@@ -21,7 +21,7 @@ use crate::validation::meta::{label_selector, selector_is_empty, selector_matche
 
 const SELECTOR_MISMATCH: &str = "`selector` does not match template `labels`";
 
-/// Fields that all entries of the group share.
+/// The base for the catalogue entries of this API group. It contains the fields that they share.
 const APPS: Resource = Resource { group: "apps", ..Resource::BASE };
 
 pub(crate) const ENTRIES: &[Resource] = &[
@@ -32,8 +32,8 @@ pub(crate) const ENTRIES: &[Resource] = &[
     stateful_set::ENTRY,
 ];
 
-/// Checks selector and template of a workload. An empty selector is refused, as it would
-/// select every pod of the namespace.
+/// Validates a workload's selector and pod template. An empty selector is rejected, because it
+/// would select every pod in the namespace.
 fn validate_selector_and_template(
     errors: &mut Errors,
     template: &PodTemplateSpec,
@@ -51,8 +51,8 @@ fn validate_selector_and_template(
     let empty_selector = LabelSelector::default();
     let selector_to_match = if selector_is_invalid { &empty_selector } else { selector };
     if selector_is_empty(selector) {
-        // Upstream tells a missing selector from an empty one; here both
-        // arrive as an empty one.
+        // Kubernetes distinguishes a missing selector from an empty selector. Skiff cannot, because
+        // both are decoded as an empty selector.
         errors.required(&path, "");
         let labels = template.metadata.as_ref().map(|meta| &meta.labels);
         errors.invalid(&SPEC.child("template.metadata.labels"), json(&labels), SELECTOR_MISMATCH);
@@ -60,8 +60,8 @@ fn validate_selector_and_template(
     validate_replica_template(errors, template, selector_to_match, kind);
 }
 
-/// Checks the template of a workload whose pods always restart. The selector has
-/// to match the template's labels.
+/// Validates the pod template of a workload whose pods always restart. The selector must match the
+/// template's labels.
 fn validate_replica_template(
     errors: &mut Errors,
     template: &PodTemplateSpec,
@@ -96,8 +96,8 @@ fn validate_pods_always_restart(
     }
 }
 
-/// Checks the replica counts of a status. None may exceed `replicas`, and only ready
-/// pods are available.
+/// Validates the replica counts in a workload's status. No count in `parts` may exceed `replicas`,
+/// and `availableReplicas` may not exceed `readyReplicas`.
 fn validate_replica_counts(errors: &mut Errors, replicas: i32, parts: &[(&str, Option<i32>)]) {
     errors.counts(&STATUS, &[("replicas", Some(replicas))]);
     errors.counts(&STATUS, parts);
@@ -118,7 +118,8 @@ fn validate_replica_counts(errors: &mut Errors, replicas: i32, parts: &[(&str, O
     }
 }
 
-/// Checks the observed generation of a status, and the new and old count of hash collisions.
+/// Validates `observedGeneration` and `collisionCount` in a workload's status. Neither may be
+/// negative, and the count of hash collisions may not decrease.
 fn validate_generation_and_collisions(
     errors: &mut Errors,
     generation: Option<i64>,
@@ -136,12 +137,12 @@ fn validate_generation_and_collisions(
     }
 }
 
-/// Desired replicas, 1 by default.
+/// Returns a workload's `spec.replicas`, or 1 if the field is missing.
 fn desired_replicas(object: &Value) -> i64 {
     object["spec"]["replicas"].as_i64().unwrap_or(1)
 }
 
-/// Ready and desired replicas: `2/3`.
+/// Formats the numbers of ready and desired replicas, such as `2/3`.
 fn format_ready_replicas(object: &Value) -> String {
     format!(
         "{}/{}",

@@ -1,4 +1,4 @@
-//! ReplicaSet: a fixed number of pods from one template.
+//! The kind ReplicaSet, which keeps a fixed number of pods from one template running.
 
 use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::{ReplicaSet, ReplicaSetSpec};
@@ -75,7 +75,8 @@ fn validate_spec(errors: &mut Errors, spec: &ReplicaSetSpec) {
     );
 }
 
-/// Checks a template that is required although its type is optional.
+/// Validates the pod template of a ReplicationController. The template is required, although its
+/// Rust type is an `Option`.
 pub(crate) fn validate_required_template(
     errors: &mut Errors,
     template: Option<&PodTemplateSpec>,
@@ -115,7 +116,7 @@ pub(crate) static PRINTER: Printer = Printer {
     row: |object, now| table_row(object, now, table::format_selector(&object["spec"]["selector"])),
 };
 
-/// The row of a ReplicaSet or ReplicationController.
+/// Returns the table row of a ReplicaSet or ReplicationController.
 pub(crate) fn table_row(object: &Value, now: Timestamp, selector: String) -> Vec<Value> {
     let status = &object["status"];
     let cells = vec![

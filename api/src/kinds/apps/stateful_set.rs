@@ -1,4 +1,4 @@
-//! StatefulSet: pods with stable names and volume claims of their own.
+//! The kind StatefulSet, which gives each of its pods a stable name and separate volume claims.
 
 use std::collections::BTreeSet;
 
@@ -66,7 +66,8 @@ fn set_defaults(stateful_set: &mut StatefulSet) {
 }
 
 impl Validate for StatefulSet {
-    /// Names are DNS labels because pods derive their host names from them.
+    /// A StatefulSet's name must be a DNS label, because the host names of its pods are derived
+    /// from that name.
     const META: MetaRules = MetaRules::namespaced(names::label_name);
 
     fn validate(errors: &mut Errors, stateful_set: &Self) {
@@ -207,8 +208,9 @@ fn validate_update_strategy(
     }
 }
 
-/// Checks the pod template as the controller completes it: claim templates replace the
-/// volumes of their names, and each pod gets its own host name.
+/// Validates the pod template in the form in which the StatefulSet controller uses it. Each claim
+/// template replaces the volume with the same name. `hostname` and `subdomain` are ignored, because
+/// the controller sets them for each pod.
 fn validate_template_with_claims(errors: &mut Errors, spec: &StatefulSetSpec) {
     let mut template = spec.template.clone();
     if let Some(pod) = &mut template.spec {
@@ -301,7 +303,7 @@ mod tests {
                 ],
             ),
         ]);
-        // A mount may name a claim template.
+        // A volume mount may refer to a volume claim template by its name.
         let claim = json!([{
             "metadata": {"name": "data"},
             "spec": {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}},

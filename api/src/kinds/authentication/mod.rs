@@ -1,11 +1,13 @@
-//! authentication.k8s.io: reviews of a client's identity. The response to a
-//! create answers them; they are never stored.
+//! The API group `authentication.k8s.io`, whose kinds let a client find out a user's identity.
+//!
+//! These review objects are never stored. A client creates a review, and the response contains the
+//! result.
 
 use k8s_openapi::api::authentication::v1 as k;
 
 use crate::catalogue::{Resource, Typed};
 
-/// Fields that all entries of the group share.
+/// The base for the catalogue entries of this API group. It contains the fields that they share.
 const AUTHENTICATION: Resource = Resource { group: "authentication.k8s.io", ..Resource::BASE };
 
 pub(crate) const ENTRIES: &[Resource] = &[

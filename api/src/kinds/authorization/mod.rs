@@ -1,5 +1,8 @@
-//! authorization.k8s.io: reviews of a client's permissions. The response to a
-//! create answers them; they are never stored.
+//! The API group `authorization.k8s.io`, whose kinds let a client find out what a user is allowed
+//! to do.
+//!
+//! These review objects are never stored. A client creates a review, and the response contains the
+//! result.
 
 mod validate;
 
@@ -7,7 +10,7 @@ use k8s_openapi::api::authorization::v1 as k;
 
 use crate::catalogue::{Resource, Typed};
 
-/// Fields that all entries of the group share.
+/// The base for the catalogue entries of this API group. It contains the fields that they share.
 const AUTHORIZATION: Resource = Resource { group: "authorization.k8s.io", ..Resource::BASE };
 
 pub(crate) const ENTRIES: &[Resource] = &[

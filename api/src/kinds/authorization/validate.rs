@@ -1,4 +1,5 @@
-//! Validation of access reviews. They are not stored, so they have no name or other metadata.
+//! Validates access reviews, such as SubjectAccessReview. Reviews are not stored, so a client must
+//! not set a name or most other metadata.
 
 use k8s_openapi::api::authorization::v1 as k;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
@@ -52,6 +53,7 @@ fn errors_in_review_with_subject(
     errors
 }
 
+/// Runs the checks that all kinds of access review share.
 fn common_review_errors(metadata: &ObjectMeta, spec: &Value) -> Errors {
     let mut errors = Errors::new();
     match (spec.get("resourceAttributes"), spec.get("nonResourceAttributes")) {
@@ -110,7 +112,8 @@ fn validate_selector(
         let key = untyped::text(&requirement["key"]);
         let values = items(&requirement["values"]);
         let values_path = path.child("values");
-        // Newer clients may send operators that are unknown here.
+        // Unknown operators are accepted, because a newer client may send an operator that Skiff
+        // does not know.
         match (untyped::text(&requirement["operator"]), values) {
             ("In" | "NotIn", []) => errors.required(&values_path, "this operator needs values"),
             ("Exists" | "DoesNotExist", [_, ..]) => {

@@ -1,4 +1,5 @@
-//! autoscaling: the number of replicas follows metrics.
+//! The API group `autoscaling`, whose kind HorizontalPodAutoscaler adjusts the number of a
+//! workload's replicas based on metrics.
 
 mod horizontal_pod_autoscaler;
 

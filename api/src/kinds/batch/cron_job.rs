@@ -1,4 +1,4 @@
-//! CronJob: Jobs on a schedule.
+//! The kind CronJob, which creates Jobs on a schedule.
 
 use k8s_openapi::api::batch::v1::{CronJob, CronJobSpec, JobTemplateSpec};
 use serde_json::Value;
@@ -31,7 +31,8 @@ pub(crate) const ENTRY: Resource = Resource {
     ..BATCH
 };
 
-/// Fills in a CronJob. The job template gets few defaults, since created Jobs get their own.
+/// Sets the defaults of a CronJob. The Job template gets only a few defaults, because each Job gets
+/// the remaining defaults when it is created.
 fn set_defaults(cron_job: &mut CronJob) {
     let spec = cron_job.spec.get_or_insert_default();
     fill_text(&mut spec.concurrency_policy, "Allow");
@@ -41,7 +42,8 @@ fn set_defaults(cron_job: &mut CronJob) {
     spec::set_shared_defaults(spec.job_template.spec.get_or_insert_default());
 }
 
-/// Longest name, as names of created Jobs get a suffix of eleven characters.
+/// The maximum length of a CronJob's name. It leaves room for the suffix of eleven characters that
+/// is added to form the name of each Job.
 const MAX_NAME_LENGTH: usize = 52;
 
 impl Validate for CronJob {

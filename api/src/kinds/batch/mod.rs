@@ -1,11 +1,12 @@
-//! batch: pods that run to completion, once or on a schedule.
+//! The API group `batch`, whose kinds run pods to completion, either once (Job) or on a schedule
+//! (CronJob).
 
 mod cron_job;
 mod job;
 
 use crate::catalogue::Resource;
 
-/// Fields that all entries of the group share.
+/// The base for the catalogue entries of this API group. It contains the fields that they share.
 const BATCH: Resource = Resource { group: "batch", ..Resource::BASE };
 
 pub(crate) const ENTRIES: &[Resource] = &[cron_job::ENTRY, job::ENTRY];

@@ -1,4 +1,5 @@
-//! CertificateSigningRequest: a request for a certificate, and its approval.
+//! The kind CertificateSigningRequest, with which a client requests a certificate. The object also
+//! records whether the request was approved.
 
 #[cfg(test)]
 mod tests;
@@ -18,10 +19,11 @@ use crate::field::{Errors, IMMUTABLE, Path, SPEC, json, list, or_default};
 use crate::table::{self, AGE, Column, NAME, NONE, Printer};
 use crate::validation::{MetaRules, condition, names};
 
-/// Shortest lifetime of a certificate that can be requested, in seconds.
+/// The shortest certificate lifetime that a client may request, in seconds.
 const MIN_EXPIRATION_SECONDS: i32 = 600;
 
-/// Longest name of a signer: `DOMAIN/NAMESPACE.NAME`.
+/// The maximum length of a signer's name. It leaves room for a name of the form
+/// `DOMAIN/NAMESPACE.NAME`.
 const MAX_SIGNER_NAME_LENGTH: usize = 571;
 
 pub(crate) const ENTRIES: &[Resource] = &[ENTRY];
@@ -52,7 +54,8 @@ const ENTRY: Resource = Resource {
     ..Resource::BASE
 };
 
-/// Keeps an approval or denial as it is: a signer that writes the status cannot reword it.
+/// Copies the stored `Approved` or `Denied` condition over the same condition in `new`, so that a
+/// signer that writes the status cannot change the condition's content.
 pub(crate) fn preserve_approval_condition(new: &mut Value, old: &Value) {
     let new_conditions = new.pointer_mut("/status/conditions").and_then(Value::as_array_mut);
     let is_decision =
@@ -72,8 +75,8 @@ impl Validate for CertificateSigningRequest {
         validate_spec(errors, &request.spec);
     }
 
-    /// Checks an update of a CertificateSigningRequest: the spec is immutable, and an
-    /// approval or denial is final.
+    /// Validates an update of a CertificateSigningRequest. The spec is immutable, and an approval
+    /// or denial cannot be undone.
     fn validate_update(errors: &mut Errors, new: &Self, old: &Self, part: Part) {
         if new.spec != old.spec {
             errors.invalid(&SPEC, json(&new.spec), IMMUTABLE);
@@ -94,7 +97,8 @@ impl Validate for CertificateSigningRequest {
 }
 
 fn validate_spec(errors: &mut Errors, spec: &CertificateSigningRequestSpec) {
-    // The API server parses the request and verifies its signature.
+    // Only the PEM header is checked here. The API server parses the whole request and verifies its
+    // signature.
     if !String::from_utf8_lossy(&spec.request.0).contains("-----BEGIN CERTIFICATE REQUEST-----") {
         let detail = "PEM block type must be CERTIFICATE REQUEST";
         errors.invalid(&SPEC.child("request"), json(&spec.request), detail);
@@ -179,9 +183,9 @@ fn validate_signer_name(errors: &mut Errors, signer: &str, path: &Path<'_>) {
     }
 }
 
-/// Approval and denial are final. They can be set only through the subresource
-/// `approval`, which needs its own permission. `Failed` can be set through
-/// `status`, too.
+/// Rejects the removal of an `Approved`, `Denied` or `Failed` condition. `Approved` and `Denied`
+/// can be added only through the subresource `approval`, which needs a separate permission.
+/// `Failed` can also be added through the subresource `status`.
 fn validate_final_conditions(
     errors: &mut Errors,
     new_conditions: &[CertificateSigningRequestCondition],
@@ -228,7 +232,7 @@ fn has_condition(conditions: &[CertificateSigningRequestCondition], kind: &str) 
     conditions::find(conditions, kind).is_some()
 }
 
-/// The issued certificate; `None` if it is empty.
+/// Returns the issued certificate, or `None` if `status.certificate` is missing or empty.
 fn issued_certificate(status: &CertificateSigningRequestStatus) -> Option<&[u8]> {
     status.certificate.as_ref().map(|bytes| bytes.0.as_slice()).filter(|bytes| !bytes.is_empty())
 }

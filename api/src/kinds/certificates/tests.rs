@@ -1,4 +1,4 @@
-//! Requests, approvals and their columns.
+//! Tests of CertificateSigningRequests: validation, approval and table columns.
 
 use serde_json::json;
 
@@ -7,7 +7,7 @@ use crate::kinds::testing::{Kind, row};
 
 #[test]
 fn validation() {
-    // "-----BEGIN CERTIFICATE REQUEST-----"
+    // This is the text "-----BEGIN CERTIFICATE REQUEST-----" in base64.
     let request = "LS0tLS1CRUdJTiBDRVJUSUZJQ0FURSBSRVFVRVNULS0tLS0=";
     let kind = Kind::<CertificateSigningRequest> {
         minimal: json!({

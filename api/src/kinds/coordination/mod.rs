@@ -1,4 +1,4 @@
-//! Lease: heartbeats of nodes and locks for leader election.
+//! The kind Lease, which is used for the heartbeats of nodes and for leader election.
 
 use k8s_openapi::api::coordination::v1::Lease;
 

@@ -1,4 +1,4 @@
-//! Binding: assigns a pod to a node.
+//! Validation of the Binding kind. A Binding assigns a pod to a node.
 
 use k8s_openapi::api::core::v1::Binding;
 
@@ -14,7 +14,7 @@ pub(crate) const ENTRY: Resource = Resource {
     ..Resource::BASE
 };
 
-/// Checks the assignment of a pod to a node.
+/// Checks that the target of a Binding is a node, and that the target has a name.
 fn validate(binding: &Binding) -> Vec<FieldError> {
     let mut errors = Errors::new();
     let target = Path::root("target");

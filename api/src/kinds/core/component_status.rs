@@ -1,4 +1,5 @@
-//! ComponentStatus: health of a control plane component.
+//! Table columns of the ComponentStatus kind, which reports the health of a control plane
+//! component.
 
 use k8s_openapi::api::core::v1::ComponentStatus;
 

@@ -1,4 +1,5 @@
-//! ConfigMap: configuration as key-value pairs.
+//! Validation and table columns of the ConfigMap kind, which stores configuration as key-value
+//! pairs.
 
 use k8s_openapi::api::core::v1::ConfigMap;
 use serde_json::Value;
@@ -17,7 +18,7 @@ pub(crate) const ENTRY: Resource = Resource {
     ..Resource::BASE
 };
 
-/// Limit for all values of an object together.
+/// The maximum total size of all values in one ConfigMap or Secret.
 pub(super) const MAX_BYTES: usize = 1024 * 1024;
 pub(super) const IMMUTABLE_OBJECT_MESSAGE: &str = "field is immutable when `immutable` is set";
 
@@ -38,11 +39,13 @@ impl Validate for ConfigMap {
             errors.format(&binary_data_path.key(key), key, names::config_key);
             total_bytes += value.0.len();
         }
-        // Upstream leaves the path empty: it is the sum that is too much.
+        // The limit applies to the total size and not to one field, so Kubernetes reports an empty
+        // field path.
         errors.max_bytes(&Path::root(""), total_bytes, MAX_BYTES);
     }
 
-    /// Checks an update of a ConfigMap. Immutable ones cannot change.
+    /// Checks an update of a ConfigMap. If the stored ConfigMap sets `immutable`, its data cannot
+    /// change.
     fn validate_update(errors: &mut Errors, new: &Self, old: &Self, _: Part) {
         if old.immutable == Some(true) {
             reject_unsetting_immutable(errors, new.immutable);
@@ -59,6 +62,7 @@ impl Validate for ConfigMap {
     }
 }
 
+/// Rejects an update that unsets `immutable`. Call this only if the stored object is immutable.
 pub(super) fn reject_unsetting_immutable(errors: &mut Errors, immutable: Option<bool>) {
     if immutable != Some(true) {
         errors.forbidden(&Path::root("immutable"), IMMUTABLE_OBJECT_MESSAGE);

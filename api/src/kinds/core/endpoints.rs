@@ -1,4 +1,5 @@
-//! Endpoints: addresses behind a Service.
+//! Defaults, validation and table columns of the Endpoints kind, which lists the addresses of the
+//! pods behind a Service.
 
 use k8s_openapi::api::core::v1::{EndpointAddress, EndpointPort, EndpointSubset, Endpoints};
 
@@ -116,7 +117,7 @@ static PRINTER: Printer = Printer {
     },
 };
 
-/// Address and port, with brackets around IPv6 addresses.
+/// Formats an IP address and a port as `ip:port`. An IPv6 address gets square brackets.
 fn join_ip_and_port(ip: &str, port: i64) -> String {
     if ip.contains(':') { format!("[{ip}]:{port}") } else { format!("{ip}:{port}") }
 }

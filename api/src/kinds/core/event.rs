@@ -1,4 +1,5 @@
-//! Event: a report about another object.
+//! Validation and table columns of the Event kind, which tells users what happened to another
+//! object.
 
 use k8s_openapi::api::core::v1::Event;
 use serde_json::Value;
@@ -22,7 +23,7 @@ pub(crate) const ENTRY: Resource = Resource {
     ..Resource::BASE
 };
 
-/// Fields by which events can be selected.
+/// The fields of an Event that a field selector can use.
 const SELECTABLE_FIELDS: &[&str] = &[
     "involvedObject.apiVersion",
     "involvedObject.fieldPath",
@@ -38,10 +39,12 @@ const SELECTABLE_FIELDS: &[&str] = &[
 ];
 
 impl Validate for Event {
-    /// Recorders name an event after its object, whose name may have a colon.
+    /// Allows any name that fits in a URL path. An Event is named after the object that it
+    /// describes, and that object's name may contain a colon.
     const META: MetaRules = MetaRules::namespaced(names::path_segment_name);
 
-    /// Checks an Event. One with an `eventTime` is of the newer style, which asks for more.
+    /// Checks an Event. An Event with an `eventTime` uses the newer format, which has more required
+    /// fields.
     fn validate(errors: &mut Errors, event: &Self) {
         let is_new_format = event.event_time.is_some();
         let namespace = text(&event.metadata.namespace);

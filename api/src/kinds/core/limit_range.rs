@@ -1,4 +1,5 @@
-//! LimitRange: limits and default requests for the pods of a namespace.
+//! Defaults and validation of the LimitRange kind, which sets limits and default requests for the
+//! pods of a namespace.
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, HashSet};
@@ -33,13 +34,15 @@ fn set_defaults(range: &mut LimitRange) {
     range.spec.iter_mut().flat_map(|spec| &mut spec.limits).for_each(default_limit_item);
 }
 
-/// Names a LimitRange without a name after its UID. No other kind may lack one.
+/// If a LimitRange has no name, uses its UID as the name. All other kinds require a name.
 fn prepare(range: &mut LimitRange) {
     fill_text(&mut range.metadata.name, text(&range.metadata.uid));
 }
 
-/// Fills in the limits of containers: the default limit is the maximum, and the
-/// default request is the default limit or else the minimum.
+/// Rounds up the quantities of a LimitRange item, and fills in the defaults of a `Container` item.
+///
+/// A missing default limit is set to the maximum. A missing default request is set to the default
+/// limit, or to the minimum if there is no default limit.
 fn default_limit_item(item: &mut LimitRangeItem) {
     resources::round_up_to_millis([
         &mut item.min,
@@ -78,7 +81,8 @@ impl Validate for LimitRange {
     }
 }
 
-/// Checks each resource: minimum ≤ default request ≤ default limit ≤ maximum.
+/// Checks one item of a LimitRange. For each resource, the values must have this order: minimum ≤
+/// default request ≤ default limit ≤ maximum.
 fn validate_limit_item(errors: &mut Errors, item: &LimitRangeItem, path: &Path<'_>) {
     let kind = item.type_.as_str();
     errors.format(&path.child("type"), kind, names::qualified_name);
@@ -124,7 +128,8 @@ fn validate_limit_item(errors: &mut Errors, item: &LimitRangeItem, path: &Path<'
         amounts.as_ref()?.get(name).cloned()
     };
     for name in names {
-        // Each pair is named at the field that upstream names.
+        // Each row compares a lower and an upper bound. The row's first entry is the field for
+        // which Kubernetes reports the error.
         for (field, low, low_name, high, high_name) in [
             ("min", &item.min, "min", &item.max, "max"),
             ("defaultRequest", &item.min, "min", &item.default_request, "default request"),
@@ -166,7 +171,8 @@ fn validate_resource_name(errors: &mut Errors, kind: &str, name: &str, path: &Pa
     }
 }
 
-/// Checks how far the limit of a resource may exceed its request.
+/// Checks the settings that allow the limit of the resource `name` to exceed its request:
+/// `default`, `defaultRequest` and `maxLimitRequestRatio`.
 fn validate_overcommitment(
     errors: &mut Errors,
     item: &LimitRangeItem,

@@ -1,4 +1,4 @@
-//! core: pods and the objects around them.
+//! The kinds of the core API group, such as Pod, Service, Node and ConfigMap.
 
 mod binding;
 mod component_status;

@@ -1,4 +1,5 @@
-//! Namespace: a scope for names, policies and quotas.
+//! Defaults, validation and table columns of the Namespace kind. A Namespace is a scope for names,
+//! policies and quotas.
 
 use k8s_openapi::api::core::v1::Namespace;
 
@@ -35,7 +36,8 @@ pub(crate) const ENTRY: Resource = Resource {
     ..Resource::BASE
 };
 
-/// Label by which selectors find a namespace by its name.
+/// The label that contains a Namespace's name, so that label selectors can select the Namespace by
+/// name.
 const NAMESPACE_NAME_LABEL: &str = "kubernetes.io/metadata.name";
 
 fn set_defaults(namespace: &mut Namespace) {
@@ -48,7 +50,8 @@ fn set_defaults(namespace: &mut Namespace) {
     }
 }
 
-/// Adds the finalizer that keeps a deleted Namespace until it is empty.
+/// Adds the `kubernetes` finalizer, which delays the removal of a terminating Namespace until all
+/// objects in the Namespace are deleted.
 fn prepare(namespace: &mut Namespace) {
     let finalizers = namespace.spec.get_or_insert_default().finalizers.get_or_insert_default();
     if !finalizers.iter().any(|name| name == "kubernetes") {
@@ -63,8 +66,8 @@ impl Validate for Namespace {
         validate_spec_finalizers(errors, namespace);
     }
 
-    /// Checks an update of a Namespace. Its phase has to agree with its deletion
-    /// timestamp.
+    /// Checks an update of a Namespace. In a status update, the phase must be `Terminating` if the
+    /// Namespace has a deletion timestamp, and `Active` otherwise.
     fn validate_update(errors: &mut Errors, new: &Self, _: &Self, part: Part) {
         match part {
             Part::Status => {

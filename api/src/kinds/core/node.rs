@@ -1,4 +1,5 @@
-//! Node: a machine that runs pods.
+//! Defaults, validation and table columns of the Node kind, which describes a machine that runs
+//! pods.
 
 use std::collections::HashSet;
 
@@ -38,9 +39,11 @@ pub(crate) const ENTRY: Resource = Resource {
     ..Resource::BASE
 };
 
-/// Fills in a Node. Allocatable resources default to its capacity. `podCIDR` is the first
-/// of `podCIDRs`, and wins if they disagree.
-fn default(node: &mut Node) {
+/// Fills in the defaults of a Node. The allocatable resources default to the node's capacity.
+///
+/// `podCIDR` must be the first entry of `podCIDRs`. If the two fields disagree, `podCIDR` replaces
+/// the list.
+fn set_defaults(node: &mut Node) {
     if let Some(spec) = &mut node.spec {
         let first = list(&spec.pod_cidrs).first().map(String::as_str);
         match text(&spec.pod_cidr) {
@@ -57,13 +60,14 @@ fn default(node: &mut Node) {
     }
 }
 
-/// Drops the fields of the kubelet's dynamic configuration, a feature that upstream removed.
+/// Drops the fields for dynamic kubelet configuration, because Kubernetes has removed that feature.
 fn prepare(node: &mut Node) {
     node.spec.iter_mut().for_each(|spec| spec.config_source = None);
     node.status.iter_mut().for_each(|status| status.config = None);
 }
 
-/// As [`prepare`], unless the stored Node has them.
+/// Drops the fields for dynamic kubelet configuration from an updated Node, unless the stored Node
+/// already has those fields.
 pub(crate) fn prepare_update(new: &mut Value, old: &Value) {
     for (part, field) in [("spec", "configSource"), ("status", "config")] {
         if let Some(Value::Object(new_part)) = new.get_mut(part)
@@ -110,8 +114,8 @@ impl Validate for Node {
         }
     }
 
-    /// Checks an update of a Node. Its pod CIDRs are immutable once set. One of the other
-    /// family may be added, so that a running cluster can become dual-stack.
+    /// Checks an update of a Node. A pod CIDR cannot change after it is set. An update may add a
+    /// CIDR of the other IP family, so that a running cluster can become dual-stack.
     fn validate_update(errors: &mut Errors, new: &Self, old: &Self, _: Part) {
         Self::validate(errors, new);
         let new = or_default(&new.spec);
@@ -133,7 +137,7 @@ impl Validate for Node {
     }
 }
 
-/// Checks the alpha annotations that hold JSON.
+/// Checks the Node's two alpha annotations whose values are JSON: `taints` and `preferAvoidPods`.
 fn validate_json_annotations(errors: &mut Errors, node: &Node) {
     const TAINTS: &str = "scheduler.alpha.kubernetes.io/taints";
     const PREFER_AVOID_PODS: &str = "scheduler.alpha.kubernetes.io/preferAvoidPods";
@@ -163,7 +167,7 @@ fn validate_json_annotations(errors: &mut Errors, node: &Node) {
     }
 }
 
-/// Checks the taints of a node. Each pair of key and effect may occur once.
+/// Checks the taints of a node. No two taints may have both the same key and the same effect.
 fn validate_taints(errors: &mut Errors, taints: &[Taint], path: &Path<'_>) {
     let mut seen = HashSet::new();
     for (index, taint) in taints.iter().enumerate() {

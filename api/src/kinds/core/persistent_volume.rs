@@ -1,4 +1,5 @@
-//! PersistentVolume: storage that a claim can bind.
+//! Defaults, validation and table columns of the PersistentVolume kind, which is storage that a
+//! claim can be bound to.
 
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeSpec, VolumeNodeAffinity};
 use serde_json::Value;
@@ -47,7 +48,8 @@ fn set_defaults(volume: &mut PersistentVolume) {
     default_spec(spec);
 }
 
-/// Fills in the parts of a specification that an inline volume has too.
+/// Fills in the defaults that apply both to a PersistentVolume and to the inline volume spec of a
+/// VolumeAttachment.
 pub(crate) fn default_spec(spec: &mut PersistentVolumeSpec) {
     resources::round_up_to_millis([&mut spec.capacity]);
     shared_source_defaults!(spec);
@@ -88,8 +90,8 @@ impl Validate for PersistentVolume {
         }
     }
 
-    /// Checks an update of a PersistentVolume. Its source is immutable, but a transfer may
-    /// take a local volume to another node.
+    /// Checks an update of a PersistentVolume. The volume source is immutable, with one exception:
+    /// while a local volume is being transferred, its path and its node affinity may change.
     fn validate_update(errors: &mut Errors, new: &Self, old: &Self, part: Part) {
         if part != Part::Main {
             return;
@@ -98,6 +100,7 @@ impl Validate for PersistentVolume {
         let may_move = Transfer::of(old).is_some() && is_in_data_dir(old) && is_in_data_dir(new);
         let new = or_default(&new.spec);
         let mut old = or_default(&old.spec);
+        // If the volume may move, ignore changes of its path and its node affinity.
         if may_move {
             old.to_mut().local.clone_from(&new.local);
             old.to_mut().node_affinity = None;
@@ -128,15 +131,18 @@ impl Validate for PersistentVolume {
     }
 }
 
-/// Whether the volume has the path that an agent gives it. The right to annotate a volume
-/// must not suffice to point it at any directory of a node.
+/// Whether the volume's local path ends in `/volumes/NAME`, like the paths that an agent creates.
+///
+/// A transfer is requested with an annotation. This check keeps a user who can annotate a volume
+/// from pointing the volume at an arbitrary directory of a node.
 fn is_in_data_dir(volume: &PersistentVolume) -> bool {
     let suffix = format!("/volumes/{}", volume.metadata.name.as_deref().unwrap_or_default());
     let local = volume.spec.as_ref().and_then(|spec| spec.local.as_ref());
     local.is_some_and(|local| local.path.ends_with(&suffix))
 }
 
-/// Whether an affinity is unchanged, apart from beta labels that became stable ones.
+/// Whether two node affinities are equal. Replacing a beta label with its stable equivalent does
+/// not count as a difference.
 fn is_same_node_affinity(new: &VolumeNodeAffinity, old: &VolumeNodeAffinity) -> bool {
     const BETA_TO_STABLE_LABELS: [(&str, &str); 5] = [
         ("failure-domain.beta.kubernetes.io/zone", "topology.kubernetes.io/zone"),
@@ -159,7 +165,8 @@ fn is_same_node_affinity(new: &VolumeNodeAffinity, old: &VolumeNodeAffinity) -> 
     *new == old
 }
 
-/// Checks the volume that a VolumeAttachment describes itself.
+/// Checks the `inlineVolumeSpec` of a VolumeAttachment, which describes a volume without referring
+/// to a PersistentVolume.
 pub(crate) fn validate_inline_spec(
     errors: &mut Errors,
     spec: &PersistentVolumeSpec,
@@ -188,7 +195,7 @@ pub(crate) fn validate_inline_spec(
     }
 }
 
-/// The specification with nothing but its volume source.
+/// Returns a copy of `spec` that contains only the volume source, such as `hostPath` or `csi`.
 fn spec_with_only_source(spec: &PersistentVolumeSpec) -> PersistentVolumeSpec {
     PersistentVolumeSpec {
         access_modes: None,
@@ -265,7 +272,7 @@ fn validate_volume_source(
             );
         }
     }
-    // Every field that is not a setting is a source.
+    // After the general settings are removed, each remaining field is a volume source.
     let sources = json(&spec_with_only_source(spec));
     let fields = sources.as_object().into_iter().flatten().map(|(field, _)| field.as_str());
     let Some(kind) = volume::require_single_source(errors, fields, path) else { return };
@@ -279,7 +286,8 @@ fn validate_volume_source(
     }
     if let Some(source) = &spec.local {
         errors.non_empty(&source.path, &path.child("local.path"));
-        // The provisioner's paths start with a node's data directory, which may contain `..`.
+        // The paths of provisioned volumes start with a node's data directory, which may contain
+        // `..`. So this is only a portability rule, which those volumes skip.
         errors.portability(|errors| {
             reject_parent_dir_components(errors, &source.path, &path.child("local.path"))
         });

@@ -1,4 +1,5 @@
-//! PodTemplate: a stored template for pods.
+//! Defaults, validation and table columns of the PodTemplate kind, which stores a template for
+//! pods.
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::PodTemplate;

@@ -1,6 +1,7 @@
-//! Rules of cloud and network volume sources, as one table for pods and PersistentVolumes.
+//! Validation of cloud and network volume sources, such as iSCSI or Azure disks.
 //!
-//! The two use different Rust types with nearly the same fields, so the rules read JSON.
+//! One table of rules serves both pods and PersistentVolumes. These two kinds use different Rust
+//! types with nearly the same fields, so the rules read JSON.
 
 use serde_json::Value;
 
@@ -10,19 +11,23 @@ use crate::field::{Errors, Format, Path};
 use crate::untyped::{items, text};
 use crate::validation::names::{dns1123_label, dns1123_subdomain};
 
+/// One validation rule for the fields of a volume source.
 enum SourceRule {
-    /// These texts or lists may not be empty.
+    /// The listed fields are required. Each must be a string or a list that is not empty.
     Required(&'static [&'static str]),
-    /// A number from 0 to 255.
+    /// The field must be a number from 0 to 255.
     Byte(&'static str),
-    /// The format of a text, if it is set.
+    /// If the field is set, its value must have the given format.
     Formatted(&'static str, Format),
+    /// If the field is set, it must have one of the given values.
     OneOf(&'static str, &'static [&'static str]),
-    /// A reference to a Secret, if it is set.
+    /// If the field is set, it must be a valid reference to a Secret.
     Secret(&'static str),
+    /// The given function checks the whole volume source.
     Check(fn(&mut Errors, &Value, &Path<'_>)),
 }
 
+/// The rules of each volume source. The key is the name of the source's field, such as `iscsi`.
 const RULES_BY_SOURCE: &[(&str, &[SourceRule])] = &[
     ("awsElasticBlockStore", &[Required(&["volumeID"]), Byte("partition")]),
     (
@@ -88,11 +93,13 @@ const RULES_BY_SOURCE: &[(&str, &[SourceRule])] = &[
     ("vsphereVolume", &[Required(&["volumePath"])]),
 ];
 
+/// Whether this file has rules for the volume source `kind`, such as `iscsi`.
 pub(super) fn is_remote_source(kind: &str) -> bool {
     !rules_for_source(kind).is_empty()
 }
 
-/// Checks the `source` in the field `kind` of the volume `name` at `path`.
+/// Checks the remote source of the volume called `name`. `kind` is the name of the source's field,
+/// such as `iscsi`, and `source` is that field's value. `path` is the field path of the volume.
 pub(super) fn validate_source(
     errors: &mut Errors,
     kind: &str,
@@ -136,7 +143,8 @@ pub(super) fn validate_source(
     }
 }
 
-/// Checks that a PersistentVolume, which has no namespace, names those of its Secrets.
+/// Checks that each Secret reference in a PersistentVolume's source specifies a namespace. This is
+/// required because a PersistentVolume does not belong to a namespace.
 pub(super) fn validate_secret_namespaces(
     errors: &mut Errors,
     kind: &str,
@@ -165,7 +173,8 @@ fn is_missing_or_empty(value: &Value) -> bool {
     text(value).is_empty() && items(value).is_empty()
 }
 
-/// Checks one part of a reference to a Secret. Only CSI asks for its format.
+/// Checks that a Secret reference has the field `part`, which is `name` or `namespace`. The format
+/// of that field is checked only for CSI volumes.
 fn validate_secret_reference_field(
     errors: &mut Errors,
     kind: &str,
@@ -238,6 +247,7 @@ fn validate_git_repo_directory(errors: &mut Errors, source: &Value, path: &Path<
     validate_relative_path(errors, text(&source["directory"]), &path.child("directory"));
 }
 
+/// Requires a Secret reference if an iSCSI volume uses CHAP authentication.
 fn validate_iscsi_chap_secret(errors: &mut Errors, source: &Value, path: &Path<'_>) {
     let authenticates = source["chapAuthDiscovery"] == true || source["chapAuthSession"] == true;
     if authenticates && source["secretRef"].is_null() {
@@ -245,7 +255,8 @@ fn validate_iscsi_chap_secret(errors: &mut Errors, source: &Value, path: &Path<'
     }
 }
 
-/// The format `iqn.2001-04.com.example:disk`, or an EUI or NAA identifier.
+/// Checks the format of an iSCSI name, and returns the error messages. A valid name looks like
+/// `iqn.2001-04.com.example:disk`, or is an EUI or NAA identifier.
 fn iscsi_name_errors(name: &str) -> Vec<String> {
     let is_id = |id: &str, length| {
         id.len() == length && id.bytes().all(|byte| byte.is_ascii_alphanumeric())

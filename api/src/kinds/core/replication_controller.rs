@@ -1,4 +1,5 @@
-//! ReplicationController: a fixed number of pods, selected by plain labels.
+//! Defaults, validation and table columns of the ReplicationController kind. This kind keeps a
+//! fixed number of pods running, and its selector is a plain map of labels.
 
 use k8s_openapi::api::core::v1::{ReplicationController, ReplicationControllerSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
@@ -34,9 +35,9 @@ pub(crate) const ENTRY: Resource = Resource {
     ..Resource::BASE
 };
 
-/// Fills in a ReplicationController. Its selector and labels default to the
-/// labels of its template.
-fn default(controller: &mut ReplicationController) {
+/// Fills in the defaults of a ReplicationController. An empty selector and empty labels both
+/// default to the labels of the pod template.
+fn set_defaults(controller: &mut ReplicationController) {
     let Some(spec) = &mut controller.spec else { return };
     fill(&mut spec.replicas, 1);
     let Some(template) = &mut spec.template else { return };

@@ -1,4 +1,5 @@
-//! ResourceQuota: a limit on what a namespace may use.
+//! Defaults, validation and table columns of the ResourceQuota kind, which limits the resources
+//! that a namespace may use.
 
 use std::collections::BTreeSet;
 
@@ -78,7 +79,7 @@ impl Validate for ResourceQuota {
         }
     }
 
-    /// Checks an update of a ResourceQuota. Its scopes are immutable.
+    /// Checks an update of a ResourceQuota. The field `spec.scopes` cannot change.
     fn validate_update(errors: &mut Errors, new: &Self, old: &Self, part: Part) {
         if part == Part::Status {
             let status = or_default(&new.status);
@@ -96,7 +97,7 @@ impl Validate for ResourceQuota {
     }
 }
 
-/// Resources whose names need no group prefix.
+/// The resources that a quota can limit without a domain prefix such as `example.com/`.
 const STANDARD_QUOTA_RESOURCES: [&str; 19] = [
     "cpu",
     "memory",
@@ -119,7 +120,8 @@ const STANDARD_QUOTA_RESOURCES: [&str; 19] = [
     "services.loadbalancers",
 ];
 
-/// Whether quotas know a resource without a group prefix.
+/// Whether `name` is a resource that Kubernetes defines for quotas. Such a name needs no domain
+/// prefix.
 pub(super) fn is_standard_quota_resource(name: &str) -> bool {
     STANDARD_QUOTA_RESOURCES.contains(&name)
         || resources::is_huge_page(name.strip_prefix("requests.").unwrap_or(name))
@@ -135,8 +137,8 @@ fn reject_conflicting_scopes(errors: &mut Errors, scopes: &BTreeSet<&str>, path:
 
 const UNSUPPORTED_SCOPE_MESSAGE: &str = "unsupported scope applied to resource";
 
-/// Whether objects in a scope can use a resource. Resources that upstream does not
-/// define are always accepted.
+/// Whether a quota with this scope may limit this resource. A resource that Kubernetes does not
+/// define is allowed with every scope.
 fn scope_supports_resource(scope: &str, resource: &str) -> bool {
     const COMPUTE: [&str; 6] =
         ["cpu", "memory", "requests.cpu", "requests.memory", "limits.cpu", "limits.memory"];

@@ -1,4 +1,5 @@
-//! Secret: confidential key-value pairs.
+//! Defaults, validation and table columns of the Secret kind, which stores confidential key-value
+//! pairs.
 
 use std::collections::BTreeMap;
 
@@ -28,8 +29,9 @@ pub(crate) const ENTRY: Resource = Resource {
     ..Resource::BASE
 };
 
-/// Fills in a Secret and moves the write-only `stringData` to `data`.
-fn default(secret: &mut Secret) {
+/// Sets the default type of a Secret, and moves the entries of the write-only field `stringData`
+/// into `data`.
+fn set_defaults(secret: &mut Secret) {
     fill_text(&mut secret.type_, "Opaque");
     if let Some(texts) = secret.string_data.take() {
         let data = secret.data.get_or_insert_default();
@@ -94,8 +96,8 @@ impl Validate for Secret {
         }
     }
 
-    /// Checks an update of a Secret. Its type cannot change, and an immutable Secret
-    /// cannot change at all.
+    /// Checks an update of a Secret. The type can never change. If the stored Secret sets
+    /// `immutable`, its data cannot change either.
     fn validate_update(errors: &mut Errors, new: &Self, old: &Self, _: Part) {
         errors.immutable(&Path::root("type"), &new.type_, &old.type_);
         if old.immutable == Some(true) {
@@ -108,8 +110,8 @@ impl Validate for Secret {
     }
 }
 
-/// Checks a value that has to be JSON. The error message does not contain the
-/// secret value.
+/// Checks that a value of a Secret is a JSON object or `null`. The error shows a placeholder
+/// instead of the confidential value.
 fn validate_json_value(errors: &mut Errors, value: &ByteString, path: &Path<'_>) {
     if let Err(error) = serde_json::from_slice::<Option<serde_json::Map<String, Value>>>(&value.0) {
         errors.invalid(path, "<secret contents redacted>", error.to_string());

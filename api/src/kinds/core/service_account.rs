@@ -1,4 +1,4 @@
-//! ServiceAccount: an identity for pods.
+//! Defaults and table columns of the ServiceAccount kind, which gives pods an identity.
 
 use k8s_openapi::api::core::v1::{ObjectReference, ServiceAccount};
 
@@ -31,8 +31,8 @@ pub(crate) const ENTRY: Resource = Resource {
     ..Resource::BASE
 };
 
-/// Keeps only the names of its Secrets.
-fn default(account: &mut ServiceAccount) {
+/// Reduces each Secret reference of a ServiceAccount to the Secret's name.
+fn set_defaults(account: &mut ServiceAccount) {
     for secret in account.secrets.iter_mut().flatten() {
         *secret = ObjectReference { name: secret.name.take(), ..Default::default() };
     }

@@ -1,8 +1,13 @@
-//! Runs the writes of `verdicts.yaml` through defaults, preparation and validation.
+//! Tests that Skiff accepts and rejects the same writes as Kubernetes. The cases are in
+//! `verdicts.yaml`, and each case passes through defaulting, preparation and validation.
 //!
-//! A case is a `create`, `update` or `status`. It is accepted and `has` values at JSON
-//! pointers, or is `refused` at a field with the given ending. `portability` is a refusal
-//! that spares objects from stored templates.
+//! A case describes a write with the key `create`, `update` or `status`. These keys give the
+//! expected result:
+//!
+//! - `has`: The write is accepted, and the object has these values at these JSON pointers.
+//! - `refused`: The write is rejected with an error whose field path ends with this text.
+//! - `portability`: The same as `refused`, but the object is accepted if it comes from a stored
+//!   template.
 
 use serde::Deserialize as _;
 use serde_json::{Value, json};

@@ -1,4 +1,4 @@
-//! EndpointSlice: addresses and ports of the pods behind a service.
+//! The kind EndpointSlice, which lists the addresses and ports of the pods behind a Service.
 
 use std::collections::HashSet;
 use std::net::IpAddr;
@@ -60,7 +60,7 @@ impl Validate for EndpointSlice {
         validate_ports(errors, slice);
     }
 
-    /// Checks an update of an EndpointSlice: the address type is immutable.
+    /// Validates an update of an EndpointSlice. The field `addressType` is immutable.
     fn validate_update(errors: &mut Errors, new: &Self, old: &Self, _: Part) {
         Self::validate(errors, new);
         errors.immutable(&Path::root("addressType"), &new.address_type, &old.address_type);
@@ -182,8 +182,9 @@ fn validate_ports(errors: &mut Errors, slice: &EndpointSlice) {
     }
 }
 
-/// Refuses addresses that never lead to another machine, such as loopback ones.
-/// They would expose local ports of the node to the author of an endpoint.
+/// Rejects endpoint addresses that can never lead to another machine, such as loopback and
+/// link-local addresses. With such an address, the author of an endpoint could reach the node's
+/// local ports.
 pub(crate) fn validate_endpoint_ip(errors: &mut Errors, value: &str, path: &Path<'_>) {
     let Ok(address) = value.parse::<IpAddr>() else {
         errors.format(path, value, names::ip);

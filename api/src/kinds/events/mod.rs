@@ -1,5 +1,5 @@
-//! Event of `events.k8s.io`: a second view of core events, which are stored in
-//! the shape of the core group.
+//! The kind Event in the API group `events.k8s.io`. It is a second view of the core group's Events,
+//! and its objects are stored in the format of the core group.
 
 use std::collections::BTreeSet;
 
@@ -12,7 +12,7 @@ use crate::field::{Errors, Path, json, or_default, text};
 use crate::validation::condition;
 use crate::versions::convert::events;
 
-/// Fields by which events can be selected in this view.
+/// The fields that a field selector may use for Events of `events.k8s.io`.
 const SELECTABLE_FIELDS: &[&str] = &[
     "reason",
     "regarding.apiVersion",
@@ -51,7 +51,8 @@ const ENTRY: Resource = Resource {
     ..Resource::BASE
 };
 
-/// The rules that this view adds to those of core events. Errors name the core fields.
+/// The rules that `events.k8s.io` adds to the rules for core Events. The errors use the field names
+/// of core Events.
 impl Validate for Event {
     fn validate(errors: &mut Errors, event: &Self) {
         validate_series(errors, event);
@@ -74,7 +75,7 @@ impl Validate for Event {
         }
     }
 
-    /// Only the series and the metadata can change.
+    /// Validates an update of an Event. Only `series` and `metadata` may change.
     fn validate_update(errors: &mut Errors, new: &Self, old: &Self, _: Part) {
         if new.series != old.series {
             validate_series(errors, new);

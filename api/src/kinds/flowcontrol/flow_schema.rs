@@ -1,4 +1,4 @@
-//! FlowSchema: assigns requests to a priority level.
+//! The kind FlowSchema, which assigns API requests to a priority level.
 
 use k8s_openapi::api::flowcontrol::v1::{
     FlowSchema, PolicyRulesWithSubjects, ResourcePolicyRule, Subject,

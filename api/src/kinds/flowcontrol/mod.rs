@@ -1,4 +1,5 @@
-//! flowcontrol.apiserver.k8s.io: priorities and fairness of API requests.
+//! The API group `flowcontrol.apiserver.k8s.io`, which contains the kinds of Kubernetes' API
+//! Priority and Fairness feature.
 
 mod flow_schema;
 mod priority_level_configuration;
@@ -10,15 +11,16 @@ use crate::validation::{MetaRules, names};
 
 const META: MetaRules = MetaRules::cluster(names::subdomain_name);
 
-/// Name of the only priority level, and of the only flow schema, without limits.
+/// The name of the only PriorityLevelConfiguration and the only FlowSchema that are exempt from
+/// limits.
 const EXEMPT: &str = "exempt";
 
-/// Fields that all entries of the group share.
+/// The base for the catalogue entries of this API group. It contains the fields that they share.
 const FLOWCONTROL: Resource = Resource { group: "flowcontrol.apiserver.k8s.io", ..Resource::BASE };
 
 pub(crate) const ENTRIES: &[Resource] = &[flow_schema::ENTRY, priority_level_configuration::ENTRY];
 
-/// Checks the types of the conditions in a status.
+/// Checks that each condition in a status has a non-empty type, and that no type appears twice.
 fn validate_condition_types<'a>(errors: &mut Errors, types: impl Iterator<Item = &'a str>) {
     let types = Vec::from_iter(types);
     let path = STATUS.child("conditions");

@@ -1,4 +1,5 @@
-//! PriorityLevelConfiguration: concurrency limits and queues for requests.
+//! The kind PriorityLevelConfiguration, which describes the concurrency limits and queues for one
+//! class of API requests.
 
 use k8s_openapi::api::flowcontrol::v1::{
     LimitedPriorityLevelConfiguration, PriorityLevelConfiguration, QueuingConfiguration,
@@ -35,7 +36,7 @@ fn set_defaults(level: &mut PriorityLevelConfiguration) {
         fill(&mut exempt.lendable_percent, 0);
     }
     if let Some(limited) = &mut spec.limited {
-        // Zero shares are valid, so only missing ones are filled in.
+        // Zero is a valid number of shares, so the default applies only if the field is missing.
         fill(&mut limited.nominal_concurrency_shares, 30);
         fill(&mut limited.lendable_percent, 0);
         let response = limited.limit_response.as_mut();

@@ -1,4 +1,4 @@
-//! Ingress: HTTP routing from outside the cluster to services.
+//! The kind Ingress, which routes HTTP requests from outside the cluster to Services.
 
 use k8s_openapi::api::networking::v1::{HTTPIngressPath, Ingress, IngressBackend, IngressSpec};
 

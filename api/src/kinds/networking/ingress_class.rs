@@ -1,4 +1,4 @@
-//! IngressClass: the controller of a group of Ingresses.
+//! The kind IngressClass, which specifies the controller that serves a group of Ingresses.
 
 use k8s_openapi::api::networking::v1::IngressClass;
 use serde_json::Value;
@@ -63,7 +63,7 @@ impl Validate for IngressClass {
         }
     }
 
-    /// Checks an update of an IngressClass: the controller is immutable.
+    /// Validates an update of an IngressClass. The field `spec.controller` is immutable.
     fn validate_update(errors: &mut Errors, new: &Self, old: &Self, _: Part) {
         Self::validate(errors, new);
         let new = or_default(&new.spec);

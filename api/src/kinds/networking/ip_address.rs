@@ -1,4 +1,4 @@
-//! IPAddress: an address that is in use by a service.
+//! The kind IPAddress, which records that an IP address is in use, usually by a Service.
 
 use k8s_openapi::api::networking::v1::IPAddress;
 
@@ -26,7 +26,7 @@ pub(crate) const ENTRY: Resource = Resource {
 impl Validate for IPAddress {
     const META: MetaRules = MetaRules::cluster(|name, _| super::canonical_ip_errors(name));
 
-    /// Checks a new IPAddress, whose name is the address.
+    /// Validates a new IPAddress. The object's name is the IP address itself.
     fn validate(errors: &mut Errors, address: &Self) {
         let path = SPEC.child("parentRef");
         let spec = or_default(&address.spec);
@@ -39,7 +39,8 @@ impl Validate for IPAddress {
         errors.format(&path.child("namespace"), namespace, names::path_segment);
     }
 
-    /// Checks an update of an IPAddress: the owner is immutable.
+    /// Validates an update of an IPAddress. The field `spec.parentRef`, which refers to the object
+    /// that uses the address, is immutable.
     fn validate_update(errors: &mut Errors, new: &Self, old: &Self, _: Part) {
         Self::validate(errors, new);
         let new = or_default(&new.spec);

@@ -1,4 +1,5 @@
-//! networking.k8s.io: Ingresses, network policies and service addresses.
+//! The API group `networking.k8s.io`, which contains Ingresses, NetworkPolicies and the kinds that
+//! manage the IP addresses of Services.
 
 mod ingress;
 mod ingress_class;
@@ -14,7 +15,7 @@ use crate::validation::{MetaRules, names};
 
 const CLUSTER_META: MetaRules = MetaRules::cluster(names::subdomain_name);
 
-/// Fields that all entries of the group share.
+/// The base for the catalogue entries of this API group. It contains the fields that they share.
 const NETWORKING: Resource = Resource { group: "networking.k8s.io", ..Resource::BASE };
 
 pub(crate) const ENTRIES: &[Resource] = &[
@@ -25,7 +26,7 @@ pub(crate) const ENTRIES: &[Resource] = &[
     service_cidr::ENTRY,
 ];
 
-/// Checks a reference to an object of any kind.
+/// Validates a reference that identifies an object by its API group, kind and name.
 fn validate_typed_reference(
     errors: &mut Errors,
     group: Option<&str>,
@@ -40,7 +41,8 @@ fn validate_typed_reference(
     errors.required_format(&path.child("name"), name, names::path_segment);
 }
 
-/// An address in its only accepted spelling, which the newer fields demand.
+/// Checks that `value` is an IP address in canonical form, as the newer API fields require. Returns
+/// the error messages, or an empty list if the value is valid.
 pub(super) fn canonical_ip_errors(value: &str) -> Vec<String> {
     match value.parse::<IpAddr>().map(|address| address.to_canonical().to_string()) {
         Ok(canonical) if canonical == value => Vec::new(),

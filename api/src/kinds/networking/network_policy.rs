@@ -1,4 +1,4 @@
-//! NetworkPolicy: allowed traffic to and from pods.
+//! The kind NetworkPolicy, which specifies the traffic that is allowed to and from pods.
 
 use k8s_openapi::api::networking::v1::{
     IPBlock, NetworkPolicy, NetworkPolicyPeer, NetworkPolicyPort, NetworkPolicySpec,
@@ -13,8 +13,9 @@ use crate::validation::meta::label_selector;
 use crate::validation::names;
 use crate::warnings;
 
-/// Greatest [`size`] of a policy. Each part is an nftables rule, and new pods of all
-/// namespaces wait while a node loads them.
+/// The maximum size of a NetworkPolicy, as counted by [`count_rules_ports_and_selectors`]. Each
+/// counted part becomes an nftables rule, and new pods of all namespaces must wait while a node
+/// loads these rules.
 const MAX_SIZE: usize = 5_000;
 
 pub(crate) const ENTRY: Resource = Resource {
@@ -32,10 +33,11 @@ pub(crate) const ENTRY: Resource = Resource {
     ..NETWORKING
 };
 
-/// Fills in a NetworkPolicy. The policy types default to ingress, and to egress if
-/// there are rules for it.
+/// Sets the defaults of a NetworkPolicy. `policyTypes` defaults to `Ingress`, plus `Egress` if the
+/// policy has egress rules.
 fn set_defaults(policy: &mut NetworkPolicy) {
-    // `podSelector: {}` alone is an empty spec, which decoding has removed.
+    // The spec can be missing, because decoding removes a spec that contains only
+    // `podSelector: {}`.
     let spec = policy.spec.get_or_insert_default();
     if spec.policy_types.as_ref().is_none_or(Vec::is_empty) {
         let mut types = vec!["Ingress".to_owned()];
@@ -90,7 +92,8 @@ fn validate_spec(errors: &mut Errors, spec: &NetworkPolicySpec) {
     }
 }
 
-/// The number of rules, ports and selectors. Address blocks share one set, and are free.
+/// Returns the total number of rules, ports and selector peers in a NetworkPolicy. Peers with an
+/// `ipBlock` are not counted, because they share one nftables set.
 fn count_rules_ports_and_selectors(spec: &NetworkPolicySpec) -> usize {
     let ingress = list(&spec.ingress).iter().map(|rule| (&rule.ports, &rule.from));
     let egress = list(&spec.egress).iter().map(|rule| (&rule.ports, &rule.to));

@@ -1,4 +1,4 @@
-//! ServiceCIDR: a range of service addresses.
+//! The kind ServiceCIDR, which describes a range of IP addresses for Services.
 
 use k8s_openapi::api::networking::v1::{ServiceCIDR, ServiceCIDRSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
@@ -12,7 +12,8 @@ use crate::table::{self, AGE, Column, NAME, Printer};
 use crate::untyped::items;
 use crate::validation::{MetaRules, names};
 
-/// Name of the range in the server's configuration, the only one in use.
+/// The name of the ServiceCIDR for the address range in the API server's configuration. Skiff
+/// allocates addresses only from this range.
 const DEFAULT_RANGE: &str = "kubernetes";
 
 pub(crate) const ENTRY: Resource = Resource {
@@ -31,8 +32,8 @@ pub(crate) const ENTRY: Resource = Resource {
     ..NETWORKING
 };
 
-/// Sets the condition `Ready` of the default range. Other ranges get no condition,
-/// since no addresses are allocated from them.
+/// Sets the condition `Ready` on the default ServiceCIDR. Other ServiceCIDRs get no condition,
+/// because Skiff allocates no addresses from them.
 fn mark_default_range_ready(range: &mut ServiceCIDR) {
     let Some(created_at) = range.metadata.creation_timestamp.clone() else { return };
     if range.metadata.name.as_deref() == Some(DEFAULT_RANGE) {
@@ -50,13 +51,14 @@ fn mark_default_range_ready(range: &mut ServiceCIDR) {
 impl Validate for ServiceCIDR {
     const META: MetaRules = MetaRules::cluster(names::subdomain_name);
 
-    /// Checks a new ServiceCIDR: one range of addresses, or one of each family.
+    /// Validates a new ServiceCIDR. It must have either one address range, or one range for each IP
+    /// family.
     fn validate(errors: &mut Errors, cidr: &Self) {
         validate_cidrs(errors, &or_default(&cidr.spec));
     }
 
-    /// Checks an update of a ServiceCIDR: ranges are immutable, except that a second
-    /// one may be added.
+    /// Validates an update of a ServiceCIDR. The address ranges are immutable, except that a second
+    /// range may be added.
     fn validate_update(errors: &mut Errors, new: &Self, old: &Self, part: Part) {
         if part != Part::Main {
             return;

@@ -1,4 +1,4 @@
-//! RuntimeClass: a container runtime that pods can choose.
+//! The kind RuntimeClass, which describes a container runtime that pods can choose.
 
 use k8s_openapi::api::node::v1::RuntimeClass;
 
@@ -48,7 +48,7 @@ impl Validate for RuntimeClass {
         }
     }
 
-    /// Checks an update of a RuntimeClass: the handler is immutable.
+    /// Validates an update of a RuntimeClass. The field `handler` is immutable.
     fn validate_update(errors: &mut Errors, new: &Self, old: &Self, _: Part) {
         Self::validate(errors, new);
         errors.immutable(&Path::root("handler"), &new.handler, &old.handler);

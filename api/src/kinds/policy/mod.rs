@@ -1,4 +1,5 @@
-//! policy: voluntary disruptions of pods.
+//! The API group `policy`, whose kind PodDisruptionBudget limits voluntary disruptions of pods,
+//! such as evictions.
 
 mod pod_disruption_budget;
 

@@ -1,4 +1,5 @@
-//! PodDisruptionBudget: a limit on voluntary evictions.
+//! The kind PodDisruptionBudget, which limits how many of an application's pods may be evicted
+//! voluntarily.
 
 use k8s_openapi::api::policy::v1::{PodDisruptionBudget, PodDisruptionBudgetSpec};
 use serde_json::Value;

@@ -1,5 +1,5 @@
-//! ClusterRole: permissions in the whole cluster, possibly aggregated from
-//! other ClusterRoles.
+//! The kind ClusterRole, which lists permissions that can apply in the whole cluster. A ClusterRole
+//! can also aggregate the permissions of other ClusterRoles.
 
 use k8s_openapi::api::rbac::v1::ClusterRole;
 

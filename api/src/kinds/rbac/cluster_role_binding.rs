@@ -1,4 +1,4 @@
-//! ClusterRoleBinding: grants a ClusterRole in the whole cluster.
+//! The kind ClusterRoleBinding, which grants the permissions of a ClusterRole in the whole cluster.
 
 use k8s_openapi::api::rbac::v1::ClusterRoleBinding;
 

@@ -1,4 +1,5 @@
-//! rbac.authorization.k8s.io: roles and their bindings.
+//! The API group `rbac.authorization.k8s.io`, which contains the roles and role bindings for
+//! role-based access control (RBAC).
 
 mod cluster_role;
 mod cluster_role_binding;
@@ -12,7 +13,7 @@ const GROUP: &str = "rbac.authorization.k8s.io";
 const META: MetaRules = MetaRules::namespaced(names::path_segment_name);
 const CLUSTER_META: MetaRules = MetaRules::cluster(names::path_segment_name);
 
-/// Fields that all entries of the group share.
+/// The base for the catalogue entries of this API group. It contains the fields that they share.
 const RBAC: Resource = Resource { group: GROUP, ..Resource::BASE };
 
 pub(crate) const ENTRIES: &[Resource] =

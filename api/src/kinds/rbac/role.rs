@@ -1,4 +1,4 @@
-//! Role: permissions within a namespace.
+//! The kind Role, which lists permissions within one namespace.
 
 use k8s_openapi::api::rbac::v1::{PolicyRule, Role};
 

@@ -1,4 +1,5 @@
-//! RoleBinding: grants a Role or ClusterRole within a namespace.
+//! The kind RoleBinding, which grants the permissions of a Role or ClusterRole within one
+//! namespace.
 
 use k8s_openapi::api::rbac::v1::{RoleBinding, RoleRef, Subject};
 
@@ -26,8 +27,9 @@ fn set_defaults(binding: &mut RoleBinding) {
     set_default_api_groups(&mut binding.role_ref, &mut binding.subjects);
 }
 
-/// Fills in API groups: RBAC's for roles, users and groups. ServiceAccounts belong
-/// to the core group, whose name is empty.
+/// Sets the missing API groups of a binding's role and subjects. Roles, users and groups get
+/// `rbac.authorization.k8s.io`. ServiceAccounts need no default, because they belong to the core
+/// group, whose name is empty.
 pub(super) fn set_default_api_groups(role: &mut RoleRef, subjects: &mut Option<Vec<Subject>>) {
     if role.api_group.is_empty() {
         role.api_group = GROUP.to_owned();
@@ -47,7 +49,7 @@ impl Validate for RoleBinding {
         validate_subjects(errors, list(&binding.subjects), true);
     }
 
-    /// Checks an update of a RoleBinding: the role is immutable, subjects may change.
+    /// Validates an update of a RoleBinding. `roleRef` is immutable, but the subjects may change.
     fn validate_update(errors: &mut Errors, new: &Self, old: &Self, _: Part) {
         Self::validate(errors, new);
         validate_role_ref_unchanged(errors, &new.role_ref, &old.role_ref);
@@ -67,8 +69,8 @@ pub(super) fn validate_role_ref_unchanged(errors: &mut Errors, new: &RoleRef, ol
     }
 }
 
-/// Checks the subjects of a binding. As upstream, the namespace of a ServiceAccount
-/// is required only in a ClusterRoleBinding.
+/// Validates the subjects of a binding. As in Kubernetes, a ServiceAccount subject needs a
+/// namespace only in a ClusterRoleBinding.
 pub(super) fn validate_subjects(errors: &mut Errors, subjects: &[Subject], namespaced: bool) {
     let path = Path::root("subjects");
     for (index, subject) in subjects.iter().enumerate() {

@@ -1,4 +1,5 @@
-//! Status of a ResourceClaim: its allocation, its consumers and the state of its devices.
+//! Validates the status of a ResourceClaim, which contains the claim's allocation, its consumers
+//! and the state of its devices.
 
 use std::collections::HashSet;
 
@@ -21,7 +22,8 @@ use crate::validation::{condition, names};
 
 const MAX_CONSUMERS: usize = 256;
 
-/// Checks an update of the status. An allocation can come and go, but not change.
+/// Validates an update of a ResourceClaim's status. An allocation may be added or removed, but an
+/// existing allocation may not be changed.
 pub(super) fn validate_status_update(
     errors: &mut Errors,
     claim: &ResourceClaim,
@@ -70,7 +72,8 @@ pub(super) fn validate_status_update(
     });
 }
 
-/// Removes the state of devices that an update releases.
+/// Removes the entries of `status.devices` for devices that were allocated in `old`, but are no
+/// longer allocated in `new`.
 pub(crate) fn drop_status_of_released_devices(new: &mut Value, old: &Value) {
     let decode_status =
         |claim: &Value| decode::<ResourceClaimStatus>(&claim["status"]).unwrap_or_default();
@@ -86,6 +89,7 @@ pub(crate) fn drop_status_of_released_devices(new: &mut Value, old: &Value) {
     new.put(&["status"], json(&status));
 }
 
+/// Returns the driver, pool and name that together identify a device.
 fn device_id(device: &AllocatedDeviceStatus) -> [&str; 3] {
     [&device.driver, &device.pool, &device.device]
 }

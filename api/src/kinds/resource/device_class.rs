@@ -1,4 +1,5 @@
-//! DeviceClass: devices that claims can request by name.
+//! The kind DeviceClass, which defines a category of devices. A ResourceClaim requests devices by
+//! the name of their class.
 
 use k8s_openapi::api::resource::v1::DeviceClass;
 

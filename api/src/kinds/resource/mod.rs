@@ -1,4 +1,5 @@
-//! resource.k8s.io: devices and claims to them.
+//! The API group `resource.k8s.io`, whose kinds describe devices, such as GPUs, and claims that
+//! request devices. Kubernetes calls this feature Dynamic Resource Allocation.
 
 pub(crate) mod claim_status;
 mod device_class;
@@ -17,15 +18,15 @@ use crate::kinds::core::pod::volume::validate_csi_driver_name;
 use crate::validation::lists::validate_bounded_list;
 use crate::validation::{MetaRules, names};
 
-/// Limit of most lists in this group.
+/// The maximum number of items in most lists of this API group.
 const MAX_ITEMS: usize = 32;
 
-/// Limit of expressions and of data for drivers.
+/// The maximum size in bytes of a CEL expression, and of the JSON data for a driver.
 const MAX_BYTES: usize = 10 << 10;
 
 const CLUSTER_META: MetaRules = MetaRules::cluster(names::subdomain_name);
 
-/// Fields that all entries of the group share.
+/// The base for the catalogue entries of this API group. It contains the fields that they share.
 const RESOURCE: Resource =
     Resource { group: "resource.k8s.io", returns_deleted: true, ..Resource::BASE };
 
@@ -36,7 +37,7 @@ pub(crate) const ENTRIES: &[Resource] = &[
     resource_slice::ENTRY,
 ];
 
-/// Checks the name of a device or a request.
+/// Checks that the name of a device or of a device request is a DNS label.
 fn validate_dns_label(errors: &mut Errors, name: &str, path: &Path<'_>) {
     errors.format(path, name, names::dns1123_label);
 }
@@ -50,11 +51,13 @@ fn validate_pool_name(errors: &mut Errors, name: &str, path: &Path<'_>) {
     });
 }
 
-/// Checks the name of an attribute or a capacity: `[DRIVER/]IDENTIFIER`.
+/// Validates the name of a device's attribute or capacity. The name has the form
+/// `[DRIVER/]IDENTIFIER`.
 fn validate_attribute_name(errors: &mut Errors, name: &str, path: &Path<'_>) {
     let id = match name.split_once('/') {
         None => name,
-        // Upstream has no rule for more slashes.
+        // A name with more than one slash is accepted, because Kubernetes has no rule for such
+        // names.
         Some((_, id)) if id.contains('/') => return,
         Some((driver, id)) => {
             validate_csi_driver_name(errors, driver, path);
@@ -71,7 +74,7 @@ fn validate_attribute_name(errors: &mut Errors, name: &str, path: &Path<'_>) {
     }
 }
 
-/// Checks the configuration for a driver in the field `opaque` of `path`.
+/// Validates the driver-specific configuration in the field `opaque` below `path`.
 fn validate_opaque_config(
     errors: &mut Errors,
     config: Option<&OpaqueDeviceConfiguration>,

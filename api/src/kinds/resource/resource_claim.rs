@@ -1,4 +1,4 @@
-//! ResourceClaim: a request for devices.
+//! The kind ResourceClaim, which is a request for devices such as GPUs.
 
 use k8s_openapi::api::resource::v1::{DeviceClaim, DeviceRequest, ResourceClaim};
 
@@ -14,7 +14,7 @@ use crate::untyped::items;
 use crate::validation::lists::{reject_duplicate_keys, validate_bounded_list};
 use crate::validation::names;
 
-/// Maximum number of alternatives in a request.
+/// The maximum number of alternatives in the list `firstAvailable` of a device request.
 const MAX_ALTERNATIVES: usize = 8;
 
 pub(crate) const ENTRY: Resource = Resource {
@@ -38,7 +38,8 @@ fn set_defaults(claim: &mut ResourceClaim) {
     }
 }
 
-/// Fills in the requests of a claim: one device each.
+/// Sets the defaults of each device request in a claim. By default, a request is for exactly one
+/// device.
 pub(super) fn set_device_request_defaults(claim: &mut DeviceClaim) {
     for request in claim.requests.iter_mut().flatten() {
         if let Some(exactly) = &mut request.exactly {
@@ -62,7 +63,7 @@ impl Validate for ResourceClaim {
         validate_device_claim(errors, &or_default(&claim.spec.devices), &SPEC.child("devices"));
     }
 
-    /// Checks an update of a ResourceClaim: the spec is immutable.
+    /// Validates an update of a ResourceClaim. The spec is immutable.
     fn validate_update(errors: &mut Errors, new: &Self, old: &Self, part: Part) {
         match part {
             Part::Main => errors.immutable(&SPEC, &new.spec, &old.spec),
@@ -112,7 +113,8 @@ pub(super) fn validate_device_claim(errors: &mut Errors, claim: &DeviceClaim, pa
     );
 }
 
-/// Checks the references to requests in the field `requests` of `path`.
+/// Validates the field `requests` below `path`. Each entry must refer to a device request of the
+/// claim, and no entry may appear twice.
 pub(super) fn validate_request_references(
     errors: &mut Errors,
     references: &[String],
@@ -126,7 +128,8 @@ pub(super) fn validate_request_references(
     reject_duplicate_keys(errors, references, &path, None);
 }
 
-/// Checks a reference to a request of the claim: `REQUEST[/ALTERNATIVE]`.
+/// Checks that `name` refers to a device request of the claim. The name has the form
+/// `REQUEST[/ALTERNATIVE]`.
 pub(super) fn validate_request_reference(
     errors: &mut Errors,
     name: &str,

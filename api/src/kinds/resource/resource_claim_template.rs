@@ -1,4 +1,5 @@
-//! ResourceClaimTemplate: creates a ResourceClaim for each pod.
+//! The kind ResourceClaimTemplate, which describes the ResourceClaim to create for each pod that
+//! uses the template.
 
 use k8s_openapi::api::resource::v1::ResourceClaimTemplate;
 
@@ -37,7 +38,7 @@ impl Validate for ResourceClaimTemplate {
         validate_device_claim(errors, &or_default(&template.spec.spec.devices), &path);
     }
 
-    /// Checks an update of a ResourceClaimTemplate: the spec is immutable.
+    /// Validates an update of a ResourceClaimTemplate. The spec is immutable.
     fn validate_update(errors: &mut Errors, new: &Self, old: &Self, _: Part) {
         errors.immutable(&SPEC, &new.spec, &old.spec);
     }

@@ -1,4 +1,4 @@
-//! ResourceSlice: devices that a driver offers.
+//! The kind ResourceSlice, which lists the devices that a driver offers.
 
 use k8s_openapi::api::resource::v1::{Device, ResourceSlice, ResourceSliceSpec};
 use serde_json::Value;
@@ -11,7 +11,7 @@ use crate::table::{self, AGE, Column, NAME, Printer, UNSET};
 use crate::validation::lists::{reject_duplicate_keys, validate_bounded_list};
 use crate::validation::{MetaRules, names};
 
-/// Maximum number of devices in a slice.
+/// The maximum number of devices in one ResourceSlice.
 const MAX_DEVICES: usize = 128;
 
 pub(crate) const ENTRY: Resource = Resource {
@@ -50,7 +50,8 @@ impl Validate for ResourceSlice {
         reject_duplicate_keys(errors, devices.iter().map(|device| &device.name), &path, None);
     }
 
-    /// Checks an update of a ResourceSlice: driver, node and pool are immutable.
+    /// Validates an update of a ResourceSlice. The driver, the node name and the pool name are
+    /// immutable.
     fn validate_update(errors: &mut Errors, new: &Self, old: &Self, _: Part) {
         Self::validate(errors, new);
         let new = &new.spec;
@@ -61,7 +62,8 @@ impl Validate for ResourceSlice {
     }
 }
 
-/// Checks the choice of the nodes that reach the devices.
+/// Validates the fields that select the nodes from which the devices can be used. Exactly one of
+/// these fields must be set.
 fn validate_node_selection(errors: &mut Errors, spec: &ResourceSliceSpec) {
     if let Some(name) = &spec.node_name {
         errors.format(&SPEC.child("nodeName"), name, names::dns1123_subdomain);

@@ -1,4 +1,4 @@
-//! scheduling.k8s.io: priorities of pods.
+//! The API group `scheduling.k8s.io`, whose kind PriorityClass defines the priorities of pods.
 
 mod priority_class;
 

@@ -1,4 +1,4 @@
-//! PriorityClass: a named priority for pods.
+//! The kind PriorityClass, which gives a name to a priority that pods can use.
 
 use k8s_openapi::api::scheduling::v1::PriorityClass;
 
@@ -16,7 +16,7 @@ pub(crate) const ENTRY: Resource = Resource {
     namespaced: false,
     behaviour: &Typed::<PriorityClass> {
         default: Some(set_defaults),
-        // As upstream, the generation stays 1.
+        // As in Kubernetes, a PriorityClass's `metadata.generation` is always 1.
         prepare: Some(|class| class.metadata.generation = Some(1)),
         printer: &PRINTER,
         ..Typed::validated()
@@ -28,7 +28,8 @@ fn set_defaults(class: &mut PriorityClass) {
     fill(&mut class.preemption_policy, "PreemptLowerPriority".to_owned());
 }
 
-/// Highest priority outside the system's own classes.
+/// The highest priority that a user's PriorityClass may have. Only the built-in `system-` classes
+/// have higher priorities.
 const HIGHEST_USER_PRIORITY: i32 = 1_000_000_000;
 
 impl Validate for PriorityClass {
@@ -60,7 +61,8 @@ impl Validate for PriorityClass {
         errors.required_one_of(&path, class.preemption_policy.as_deref(), &supported);
     }
 
-    /// Checks an update of a PriorityClass. Pods copy its value, so it is immutable.
+    /// Validates an update of a PriorityClass. `value` and `preemptionPolicy` are immutable,
+    /// because pods copy them.
     fn validate_update(errors: &mut Errors, new: &Self, old: &Self, _: Part) {
         if new.value != old.value {
             errors.forbidden(&Path::root("value"), "may not be changed in an update.");

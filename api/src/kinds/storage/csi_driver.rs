@@ -1,4 +1,4 @@
-//! CSIDriver: properties of a CSI driver.
+//! The kind CSIDriver, which describes the capabilities and requirements of a CSI driver.
 
 use k8s_openapi::api::storage::v1::{CSIDriver, CSIDriverSpec};
 use serde_json::Value;
@@ -21,7 +21,8 @@ pub(crate) const ENTRY: Resource = Resource {
     namespaced: false,
     behaviour: &Typed::<CSIDriver> {
         default: Some(set_defaults),
-        // As upstream, the first change of the spec is generation 1.
+        // As in Kubernetes, a new CSIDriver has no generation. The first change of its spec sets
+        // the generation to 1.
         prepare: Some(|driver| driver.metadata.generation = None),
         rules: Rules::GENERATION,
         printer: &PRINTER,
@@ -63,7 +64,8 @@ impl Validate for CSIDriver {
         }
     }
 
-    /// Checks an update of a CSIDriver: properties of attached volumes are immutable.
+    /// Validates an update of a CSIDriver. `attachRequired` and `volumeLifecycleModes` are
+    /// immutable, because existing volumes depend on them.
     fn validate_update(errors: &mut Errors, new: &Self, old: &Self, _: Part) {
         Self::validate(errors, new);
         let new = &new.spec;

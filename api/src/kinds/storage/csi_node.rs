@@ -1,4 +1,4 @@
-//! CSINode: the CSI drivers of a node.
+//! The kind CSINode, which lists the CSI drivers that are installed on a node.
 
 use std::collections::{HashMap, HashSet};
 
@@ -12,7 +12,7 @@ use crate::table::{self, AGE, Column, NAME, Printer};
 use crate::untyped::items;
 use crate::validation::{MetaRules, names};
 
-/// Maximum length of a driver's id for the node, in bytes.
+/// The maximum length in bytes of `nodeID`, the ID by which a CSI driver knows the node.
 const MAX_NODE_ID_BYTES: usize = 256;
 
 pub(crate) const ENTRY: Resource = Resource {
@@ -31,8 +31,8 @@ impl Validate for CSINode {
         validate_drivers(errors, node);
     }
 
-    /// Checks an update of a CSINode: drivers may be added and removed, but node id
-    /// and topology of a driver are immutable.
+    /// Validates an update of a CSINode. Drivers may be added and removed, but a driver's `nodeID`
+    /// and `topologyKeys` are immutable.
     fn validate_update(errors: &mut Errors, new: &Self, old: &Self, _: Part) {
         let path = SPEC.child("drivers");
         let old_drivers: HashMap<&str, _> =

@@ -1,5 +1,5 @@
-//! CSIStorageCapacity: free space of a storage class in one part of the
-//! cluster.
+//! The kind CSIStorageCapacity, which reports how much space a StorageClass has available in one
+//! part of the cluster.
 
 use k8s_openapi::api::storage::v1::CSIStorageCapacity;
 
@@ -33,7 +33,8 @@ impl Validate for CSIStorageCapacity {
         }
     }
 
-    /// Checks an update of a CSIStorageCapacity: only the sizes may change.
+    /// Validates an update of a CSIStorageCapacity. `nodeTopology` and `storageClassName` are
+    /// immutable, so only the sizes may change.
     fn validate_update(errors: &mut Errors, new: &Self, old: &Self, _: Part) {
         Self::validate(errors, new);
         errors.immutable(&Path::root("nodeTopology"), &new.node_topology, &old.node_topology);

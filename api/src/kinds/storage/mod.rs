@@ -1,4 +1,5 @@
-//! storage.k8s.io: storage classes, CSI drivers and volume attachments.
+//! The API group `storage.k8s.io`, which contains StorageClasses, CSI drivers and volume
+//! attachments.
 
 mod csi_driver;
 mod csi_node;
@@ -15,7 +16,7 @@ use crate::validation::{MetaRules, names};
 
 const META: MetaRules = MetaRules::cluster(names::subdomain_name);
 
-/// Fields that all entries of the group share.
+/// The base for the catalogue entries of this API group. It contains the fields that they share.
 const STORAGE: Resource =
     Resource { group: "storage.k8s.io", returns_deleted: true, ..Resource::BASE };
 
@@ -28,7 +29,8 @@ pub(crate) const ENTRIES: &[Resource] = &[
     volume_attributes_class::ENTRY,
 ];
 
-/// Checks the name of a provisioner or driver in `field`, and the parameters for it.
+/// Validates the name of a provisioner or driver, and the `parameters` that are passed to it.
+/// `field` is the name of the field that contains `driver`.
 fn validate_driver_and_parameters(
     errors: &mut Errors,
     field: &str,
@@ -52,7 +54,8 @@ fn validate_map_size(errors: &mut Errors, map: &BTreeMap<String, String>, path: 
     errors.max_bytes(path, map.iter().map(|(key, value)| key.len() + value.len()).sum(), MAX_BYTES);
 }
 
-/// Refuses a change to a field of a class.
+/// Reports a `Forbidden` error if an update changes the given field of a StorageClass or
+/// VolumeAttributesClass.
 fn forbid_field_change<T: PartialEq>(errors: &mut Errors, field: &str, new: &T, old: &T) {
     if new != old {
         errors.forbidden(&Path::root(field), format!("updates to {field} are forbidden."));

@@ -1,4 +1,4 @@
-//! StorageClass: the provisioner and parameters of new volumes.
+//! The kind StorageClass, which specifies the provisioner and the parameters for new volumes.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
@@ -54,7 +54,8 @@ impl Validate for StorageClass {
         validate_allowed_topologies(errors, list(&class.allowed_topologies));
     }
 
-    /// Checks an update of a StorageClass: settings of existing volumes are immutable.
+    /// Validates an update of a StorageClass. The settings with which existing volumes were
+    /// created, such as the provisioner, are immutable.
     fn validate_update(errors: &mut Errors, new: &Self, old: &Self, _: Part) {
         Self::validate(errors, new);
         forbid_field_change(errors, "parameters", &new.parameters, &old.parameters);
@@ -81,7 +82,7 @@ fn validate_allowed_topologies(errors: &mut Errors, terms: &[TopologySelectorTer
         reject_duplicate_keys(errors, labels.iter().map(|label| &label.key), &path, Some("key"));
         let unordered: BTreeMap<_, BTreeSet<_>> =
             labels.iter().map(|label| (&label.key, label.values.iter().collect())).collect();
-        // As upstream, an empty term counts as a duplicate.
+        // As in Kubernetes, a term without label expressions is reported as a duplicate.
         if labels.is_empty() || !seen.insert(unordered) {
             errors.duplicate(&path, "");
         }

@@ -1,4 +1,4 @@
-//! VolumeAttachment: a request to attach a volume to a node.
+//! The kind VolumeAttachment, which is a request to attach a volume to a node.
 
 use k8s_openapi::api::storage::v1::VolumeAttachment;
 
@@ -33,7 +33,7 @@ fn set_defaults(attachment: &mut VolumeAttachment) {
     }
 }
 
-/// Adds the status of a new VolumeAttachment, which starts detached.
+/// Gives a new VolumeAttachment its initial status, in which `attached` is false.
 fn set_initial_status(attachment: &mut VolumeAttachment) {
     attachment.status.get_or_insert_default();
 }
@@ -63,7 +63,7 @@ impl Validate for VolumeAttachment {
         }
     }
 
-    /// Checks an update of a VolumeAttachment: the spec is immutable.
+    /// Validates an update of a VolumeAttachment. The spec is immutable.
     fn validate_update(errors: &mut Errors, new: &Self, old: &Self, _: Part) {
         errors.immutable(&SPEC, &new.spec, &old.spec);
         let status = or_default(&new.status);

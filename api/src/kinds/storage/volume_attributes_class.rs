@@ -1,5 +1,5 @@
-//! VolumeAttributesClass: driver parameters that can change after a volume is
-//! created.
+//! The kind VolumeAttributesClass, which contains driver parameters for volumes. A volume can
+//! switch to another class after it is created.
 
 use k8s_openapi::api::storage::v1::VolumeAttributesClass;
 
@@ -35,7 +35,7 @@ impl Validate for VolumeAttributesClass {
         }
     }
 
-    /// Checks an update of a VolumeAttributesClass: all fields are immutable.
+    /// Validates an update of a VolumeAttributesClass. `driverName` and `parameters` are immutable.
     fn validate_update(errors: &mut Errors, new: &Self, old: &Self, _: Part) {
         Self::validate(errors, new);
         forbid_field_change(errors, "driverName", &new.driver_name, &old.driver_name);

@@ -1,5 +1,7 @@
-//! Lists in a strategic merge patch: merged by key or as a set of values, and
-//! sorted into the order that the patch requests.
+//! Merges the lists in a strategic merge patch.
+//!
+//! A list is merged either by a key field or as a set of values. The result is sorted into the
+//! order that the patch requests.
 
 use std::collections::{HashMap, HashSet};
 
@@ -12,11 +14,12 @@ use crate::patch::order::{item_identity, sort_merged_items};
 use crate::patch::{PatchError, directive};
 use crate::shape::{Merge, Shape};
 
-/// Items of a patch that may merge lists into the same item. Each walks that item's lists again,
-/// so without a limit the work would be quadratic.
+/// Maximum number of patch items that have the same merge key and contain a list. Each such item
+/// traverses the lists of the target item again, so without a limit the work would be quadratic.
 const MAX_ITEMS_PER_KEY: usize = 16;
 
-/// Applies `$setElementOrder/LIST`, together with the patch of that list.
+/// Applies each `$setElementOrder/LIST` directive. The patch for that list is merged here too, so
+/// that the result can be sorted.
 pub(super) fn set_element_orders(
     object: &mut Map<String, Value>,
     patch: &mut Map<String, Value>,
@@ -34,14 +37,15 @@ pub(super) fn set_element_orders(
         let merge_key = match merge {
             Merge::ByKey(key) => Some(key),
             Merge::Values => None,
-            // A replaced list has the order of the patch.
+            // A list that the patch replaces already has the order of the patch.
             Merge::Replace => continue,
         };
         let patched = match patch.remove(list) {
             None => Vec::new(),
             Some(Value::Array(items)) => items,
             Some(other) => {
-                // The list is removed or becomes another type: no order.
+                // The patch removes the list or replaces it with another type, so there is nothing
+                // to sort.
                 patch.insert(list.to_owned(), other);
                 continue;
             }
@@ -67,7 +71,8 @@ pub(super) fn set_element_orders(
     Ok(())
 }
 
-/// Every item that a patch writes must have a place in its order.
+/// Checks that each item that the patch writes also appears in the list's `$setElementOrder`
+/// directive.
 fn check_items_are_in_order_list(
     patched: &[Value],
     order: &[Value],

@@ -1,7 +1,8 @@
-//! Strategic merge patch: a merge patch that follows the types, so that a list
-//! of containers is merged by container name and not replaced.
+//! Applies strategic merge patches. Such a patch is like a JSON merge patch, but it uses the
+//! object's type to merge lists. For example, a list of containers is merged by container name
+//! instead of being replaced.
 //!
-//! Directives of a patch:
+//! A patch can contain special keys, which are called directives:
 //!
 //! ```yaml
 //! spec:
@@ -26,8 +27,8 @@ use self::lists::{delete_from_list, list_item_type_info, merge_list, set_element
 use super::{PatchError, directive};
 use crate::shape::{Element, Field, Merge, Shape, Struct};
 
-/// Applies a strategic merge patch to an object of the given type. On an error
-/// the object is left half patched and must be dropped.
+/// Applies a strategic merge patch to an object of the given type. After an error, the object may
+/// be partly patched, so the caller must discard it.
 pub fn apply_strategic(
     object: &mut Value,
     patch: &Value,
@@ -42,11 +43,11 @@ pub fn apply_strategic(
 /// Type information for the fields of an object.
 #[derive(Clone, Copy)]
 enum FieldTypeInfo {
-    /// The fields of a type.
+    /// The object is a built-in struct with declared fields.
     Struct(&'static Struct),
-    /// A map with values of one shape.
+    /// The object is a map whose values all have the same shape.
     Map(Element),
-    /// No type: lists are replaced.
+    /// The object's type is unknown, so its lists are replaced instead of merged.
     Unknown,
 }
 
@@ -113,7 +114,7 @@ fn merge_map(
                 let merge = field.map_or(Merge::Replace, |field| field.merge);
                 merge_list(old, new, merge, list_item_type_info(shape))?;
             }
-            // The object to delete does not exist.
+            // The patch deletes a field that does not exist, so there is nothing to do.
             (None, new) if has_delete_directive(&new) => {}
             (_, new) => {
                 object.insert(key, strip_directives(new));
@@ -123,7 +124,8 @@ fn merge_map(
     Ok(())
 }
 
-/// Drops the keys that the patch does not list in `$retainKeys`.
+/// If the patch has the directive `$retainKeys`, removes all keys of the object that it does not
+/// list.
 fn apply_retain_keys(
     object: &mut Map<String, Value>,
     patch: &mut Map<String, Value>,
@@ -142,8 +144,8 @@ fn apply_retain_keys(
     Ok(())
 }
 
-/// Cleans a value that the patch adds: nothing exists that it could remove, so
-/// `null` and directives are left out.
+/// Prepares a value that the patch adds to the object, by removing all directives and `null` fields
+/// from it. They would have no effect, because there is no old value to change.
 fn strip_directives(value: Value) -> Value {
     match value {
         Value::Object(map) => Value::Object(without_directives(map)),
@@ -154,16 +156,18 @@ fn strip_directives(value: Value) -> Value {
     }
 }
 
+/// Like `strip_directives`, but for a list item. Returns `None` if the item is only a directive.
 fn strip_item_directives(item: Value) -> Option<Value> {
     match item.get(directive::PATCH).and_then(Value::as_str) {
         Some("delete") => None,
-        // A bare `{$patch: replace}` applies to the list, not to an item.
+        // An item that contains only `$patch: replace` is a directive for the list, and not a real
+        // item.
         Some("replace") if item.as_object().is_some_and(|map| map.len() == 1) => None,
         _ => Some(strip_directives(item)),
     }
 }
 
-/// Whether a value deletes its counterpart in the object.
+/// Whether a value in the patch has the directive `$patch: delete`.
 fn has_delete_directive(value: &Value) -> bool {
     value.get(directive::PATCH).is_some_and(|patch_type| patch_type == "delete")
 }

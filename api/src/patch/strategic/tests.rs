@@ -1,4 +1,4 @@
-//! Tables of objects and patches, and properties over random ones.
+//! Tests of strategic merge patches: tables of examples, and property tests with random patches.
 
 use proptest::prelude::*;
 use serde_json::json;
@@ -124,7 +124,8 @@ fn malformed_patches_are_rejected() {
     }
 }
 
-/// Random patches and pods made of names with a meaning in patches.
+/// Generates random JSON for use as a patch or a pod. Its keys are directives and field names that
+/// matter in patches.
 fn any_patch_or_pod() -> impl Strategy<Value = Value> {
     const KEYS: [&str; 10] = [
         "spec",
@@ -157,7 +158,7 @@ fn any_patch_or_pod() -> impl Strategy<Value = Value> {
 proptest! {
     #[test]
     fn random_patches_never_panic(mut object in any_patch_or_pod(), patch in any_patch_or_pod()) {
-        // Both a result and an error are fine; a panic is not.
+        // The patch may succeed or fail. The test only checks that it does not panic.
         let _ = apply_strategic(&mut object, &patch, pod_shape());
     }
 
@@ -166,7 +167,8 @@ proptest! {
         let mut once = json!({"metadata": {"finalizers": ["a"]}, "spec": {"containers": [{"name": "a"}, {"name": "b"}]}});
         if apply_strategic(&mut once, &patch, pod_shape()).is_ok() {
             let mut twice = once.clone();
-            // A wrong directive shows only where there is something to merge.
+            // The second attempt may fail, because an invalid directive is noticed only if there is
+            // an old value to merge with.
             if apply_strategic(&mut twice, &patch, pod_shape()).is_ok() {
                 prop_assert_eq!(twice, once);
             }

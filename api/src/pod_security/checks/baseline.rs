@@ -1,4 +1,5 @@
-//! Checks of `baseline`, which prevent known container escapes.
+//! The checks of the `baseline` Pod Security level, which prevent known ways to escape from a
+//! container.
 
 use std::collections::BTreeSet;
 
@@ -61,7 +62,8 @@ pub(super) fn check_app_armor(_: Version, pod: &Value) -> Option<Violation> {
     )
 }
 
-/// The added capabilities beyond `allowed`, and the containers that add them.
+/// Finds the containers that add capabilities which are not in `allowed`. Returns the names of
+/// those containers and the violation's detail, or `None` if there are no such containers.
 pub(super) fn find_forbidden_capabilities<'a>(
     pod: &'a Value,
     allowed: &[&str],
@@ -156,8 +158,8 @@ pub(super) fn check_host_ports(_: Version, pod: &Value) -> Option<Violation> {
     report_violation("hostPort", detail)
 }
 
-/// Probes must target the pod itself. A probe with another host would make the
-/// node connect to that host.
+/// Checks that no probe or lifecycle handler sets `host`. They must connect to the pod itself,
+/// because otherwise a pod could make its node connect to any host.
 pub(super) fn check_probe_hosts(version: Version, pod: &Value) -> Option<Violation> {
     if !version.is_at_least(34) {
         return None;
@@ -245,7 +247,8 @@ pub(super) fn check_se_linux_options(version: Version, pod: &Value) -> Option<Vi
     report_violation("seLinuxOptions", detail)
 }
 
-/// Refuses seccomp profiles other than `RuntimeDefault` and `Localhost`.
+/// Checks that the pod and its containers set no seccomp profile other than `RuntimeDefault` or
+/// `Localhost`.
 pub(super) fn check_seccomp_profile(_: Version, pod: &Value) -> Option<Violation> {
     let mut forbidden_types = BTreeSet::new();
     let mut violates = |context: &Value| {
@@ -267,7 +270,8 @@ pub(super) fn check_seccomp_profile(_: Version, pod: &Value) -> Option<Violation
     )
 }
 
-/// Sysctls that affect only the pod, and the version that allowed each.
+/// The sysctls that are safe because they affect only the pod. Each number is the first minor
+/// version of Kubernetes that allows the sysctl.
 const SAFE_SYSCTLS: [(&str, u32); 12] = [
     ("kernel.shm_rmid_forced", 0),
     ("net.ipv4.ip_local_port_range", 0),

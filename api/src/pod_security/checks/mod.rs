@@ -1,5 +1,7 @@
-//! Checks of the Pod Security Standards: `baseline` first, and each level in the
-//! order of upstream's check names.
+//! Lists the checks of each level of the Pod Security Standards.
+//!
+//! The `baseline` checks run first. Within each level, the checks are sorted by the names that they
+//! have in Kubernetes.
 
 mod baseline;
 mod restricted;
@@ -9,14 +11,16 @@ use serde_json::Value;
 
 use super::{Level, Policy, Version, Violation};
 
-/// A check of a pod; returns its violation, if any.
+/// A function that runs one Pod Security check on a pod. It returns `None` if the pod passes.
 pub(super) type PodSecurityCheck = fn(Version, &Value) -> Option<Violation>;
 
-/// Whether a check of `baseline` also applies under `restricted`.
+/// The levels at which a `baseline` check runs.
 #[derive(PartialEq)]
 enum AppliesToLevels {
+    /// The check runs at both the `baseline` and the `restricted` level.
     Both,
-    /// A stricter check of `restricted` replaces it.
+    /// The check runs only at the `baseline` level, because `restricted` replaces it with a
+    /// stricter check.
     BaselineOnly,
 }
 
@@ -45,7 +49,7 @@ const RESTRICTED_CHECKS: [PodSecurityCheck; 7] = [
     restricted::check_seccomp_profile,
 ];
 
-/// The checks of a policy in the order of their messages.
+/// Returns the checks of a policy, in the order in which their violations are reported.
 pub(super) fn checks_for_policy(policy: Policy) -> impl Iterator<Item = PodSecurityCheck> {
     let is_restricted = policy.level == Level::Restricted;
     let baseline_checks = BASELINE_CHECKS

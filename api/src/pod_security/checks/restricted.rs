@@ -1,4 +1,5 @@
-//! Checks of `restricted`. Some are stricter forms of a `baseline` check.
+//! The checks of the `restricted` Pod Security level. Some of them are stricter versions of a
+//! `baseline` check.
 
 use std::collections::BTreeSet;
 

@@ -1,17 +1,18 @@
-//! Shared helpers of the checks: reading a pod and formatting messages.
+//! Helper functions with which the Pod Security checks read a pod and format their messages.
 
 use serde_json::Value;
 
 use crate::pod_security::{Version, Violation};
 use crate::untyped::{items, text};
 
-/// Init containers, containers and ephemeral containers.
+/// Returns the pod's init, regular and ephemeral containers, in that order.
 pub(super) fn all_containers(pod: &Value) -> impl Iterator<Item = &Value> {
     let lists = ["initContainers", "containers", "ephemeralContainers"];
     lists.into_iter().flat_map(|key| items(&pod["spec"][key]))
 }
 
-/// The names of the containers whose security context is `violates`.
+/// Calls `violates` with the security context of each container, and returns the names of the
+/// containers for which it returns `true`.
 pub(super) fn violating_container_names<'a>(
     pod: &'a Value,
     mut violates: impl FnMut(&'a Value) -> bool,
@@ -34,7 +35,7 @@ pub(super) fn singular_or_plural(
     if count == 1 { singular } else { plural }
 }
 
-/// `container "a"` or `containers "a", "b"`.
+/// Formats container names for a message, as in `container "a"` or `containers "a", "b"`.
 pub(super) fn format_container_names(names: &[&str]) -> String {
     format!(
         "{} {}",
@@ -43,8 +44,8 @@ pub(super) fn format_container_names(names: &[&str]) -> String {
     )
 }
 
-/// `pod and container "a"`; `None` if neither the pod nor a container is at
-/// fault.
+/// Describes who violates a check, as in `pod and container "a"`. Returns `None` if neither the pod
+/// nor any container violates the check.
 pub(super) fn describe_offenders(pod_violates: bool, container_names: &[&str]) -> Option<String> {
     let containers = (!container_names.is_empty()).then(|| format_container_names(container_names));
     match (pod_violates, containers) {
@@ -58,11 +59,13 @@ pub(super) fn report_violation(reason: &'static str, detail: String) -> Option<V
     Some(Violation { reason, detail })
 }
 
+/// Whether the pod is a Windows pod, which is exempt from some checks since Kubernetes 1.25.
 pub(super) fn is_exempt_windows_pod(version: Version, pod: &Value) -> bool {
     version.is_at_least(25) && pod["spec"]["os"]["name"] == "windows"
 }
 
-/// Whether the pod has a user namespace, in which root has no rights on the host.
+/// Whether the pod has its own user namespace, where root has no privileges on the host. The checks
+/// take this into account only since Kubernetes 1.35.
 pub(super) fn has_user_namespace(version: Version, pod: &Value) -> bool {
     version.is_at_least(35) && pod["spec"]["hostUsers"] == false
 }

@@ -1,7 +1,7 @@
-//! The schedule of a CronJob: five fields, or a shorthand such as `@daily`.
+//! Parses the schedule of a CronJob, which has five fields or is a shorthand such as `@daily`.
 //!
-//! [`Schedule::parse`] reads and checks it, [`Times`] computes the times at which
-//! jobs start.
+//! [`Schedule::parse`] parses and validates a schedule. [`Times`] computes the times at which the
+//! Jobs start.
 
 mod times;
 
@@ -9,16 +9,18 @@ use jiff::tz::TimeZone;
 
 pub use self::times::Times;
 
-/// A parsed schedule.
+/// The parsed schedule of a CronJob.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Schedule {
-    /// Whenever minute, hour and day match.
+    /// A schedule that runs whenever the minute, the hour and the date match the five cron fields.
     Calendar(Calendar),
-    /// `@every 1h30m`: this many seconds after the last time.
+    /// A schedule with a fixed interval, such as `@every 1h30m`. The value is the interval in
+    /// seconds.
     Every(i64),
 }
 
-/// Sets of minutes, hours, days, months and weekdays, as bits.
+/// The five fields of a cron schedule. Each field is a bit set, in which bit N is set if the value
+/// N matches.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Calendar {
     minutes: u64,
@@ -26,72 +28,74 @@ pub struct Calendar {
     days: u64,
     months: u64,
     weekdays: u64,
-    /// Whether the field for days, or for weekdays, was `*`: then the other
-    /// alone decides, else either may match.
+    /// Whether the day-of-month field is `*`. If this field or the weekday field is `*`, only the
+    /// other field restricts the date. Otherwise, a date matches if either field matches.
     any_day: bool,
+    /// Whether the day-of-week field is `*`.
     any_weekday: bool,
 }
 
-/// Reasons why a text is not a schedule.
+/// The reasons why a string is not a valid cron schedule.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ScheduleError {
-    /// Other than five fields.
+    /// The schedule does not have exactly five fields.
     #[error("expected exactly 5 fields, found {found}: [{text}]")]
     Fields {
-        /// Number of fields.
+        /// The number of fields that the schedule has.
         found: usize,
-        /// The text.
+        /// The schedule's fields, joined by spaces.
         text: String,
     },
-    /// A shorthand that is none.
+    /// The schedule starts with `@`, but is not a known shorthand such as `@daily`.
     #[error("unrecognized descriptor: {0}")]
     Descriptor(String),
-    /// The period of `@every`.
+    /// The interval after `@every` is not a valid duration.
     #[error("failed to parse duration {0}")]
     Duration(String),
-    /// A number or name that is none.
+    /// A value is neither a number nor a name that its field accepts, such as `jan` or `mon`.
     #[error("failed to parse int from {0}")]
     Number(String),
-    /// A number below or above what its field has.
+    /// A number is below the minimum or above the maximum of its field.
     #[error("{side} of range ({value}) {relation} {bound_name} ({bound}): {text}")]
     Bound {
-        /// `beginning` or `end`.
+        /// The end of the range that is out of bounds. The value is `beginning` or `end`.
         side: &'static str,
-        /// The number.
+        /// The number that is out of bounds.
         value: u32,
-        /// `below` or `above`.
+        /// Whether the number is `below` or `above` the bound, as a word for the message.
         relation: &'static str,
-        /// `minimum` or `maximum`.
+        /// Whether the violated bound is the `minimum` or the `maximum`, as a word for the message.
         bound_name: &'static str,
-        /// The least or greatest number of the field.
+        /// The minimum or maximum value that the cron field allows.
         bound: u32,
-        /// The expression.
+        /// The range expression that contains the invalid number.
         text: String,
     },
-    /// `5-1`.
+    /// A range starts after its end, as in `5-1`.
     #[error("beginning of range ({start}) beyond end of range ({end}): {text}")]
     Backwards {
-        /// First value of the range.
+        /// The first value of the range.
         start: u32,
-        /// Last value of the range.
+        /// The last value of the range.
         end: u32,
-        /// The expression.
+        /// The invalid range expression, such as `5-1`.
         text: String,
     },
-    /// `*/0`.
+    /// The step of a range is zero, as in `*/0`.
     #[error("step of range should be a positive number: {0}")]
     Step(String),
-    /// `1-2-3` or `1/2/3`.
+    /// A range has more than one hyphen or slash, as in `1-2-3` or `1/2/3`.
     #[error("too many {what}: {text}")]
     TooMany {
-        /// `hyphens` or `slashes`.
+        /// The name of the repeated separator, which is `hyphens` or `slashes`.
         what: &'static str,
-        /// The expression.
+        /// The invalid range expression, such as `1-2-3`.
         text: String,
     },
 }
 
-/// The numbers a field may hold, and the names some of them have.
+/// The values that one field of a cron schedule accepts: a range of numbers, and optionally names
+/// such as `jan`.
 struct CronField {
     min: u32,
     max: u32,
@@ -109,8 +113,8 @@ const MONTHS: CronField = CronField {
 const WEEKDAYS: CronField =
     CronField { min: 0, max: 6, names: &["sun", "mon", "tue", "wed", "thu", "fri", "sat"] };
 
-/// The time zone of this name, from the system's database or, on machines without
-/// one, from the one in the program.
+/// Looks up a time zone by name in the system's time zone database. If that fails, uses the
+/// database that is built into Skiff. Returns `None` if the name is unknown.
 pub fn time_zone(name: &str) -> Option<TimeZone> {
     TimeZone::get(name).ok().or_else(|| built_in_time_zone(name))
 }
@@ -121,8 +125,8 @@ fn built_in_time_zone(name: &str) -> Option<TimeZone> {
 }
 
 impl Schedule {
-    /// Reads a schedule. A leading `TZ=…` is skipped: the API refuses it with
-    /// a message of its own.
+    /// Parses a cron schedule. A leading `TZ=…` or `CRON_TZ=…` is skipped, because the validation
+    /// of CronJobs rejects that prefix with a separate message.
     pub fn parse(text: &str) -> Result<Schedule, ScheduleError> {
         let without_zone = match text.split_once(' ') {
             Some((zone, rest)) if zone.starts_with("TZ=") || zone.starts_with("CRON_TZ=") => {
@@ -174,14 +178,16 @@ fn is_wildcard_field(field: &str) -> bool {
 }
 
 impl CronField {
-    /// Reads a list of ranges as a set of bits. Skips empty items, unless all are empty.
+    /// Parses a comma-separated list of ranges into a bit set. Empty items are skipped, but a list
+    /// with only empty items is an error.
     fn parse(&self, text: &str) -> Result<u64, ScheduleError> {
         let mut ranges = text.split(',').filter(|range| !range.is_empty());
         let first = self.parse_range(ranges.next().unwrap_or(text))?;
         ranges.try_fold(first, |set, range| Ok(set | self.parse_range(range)?))
     }
 
-    /// Reads `*`, `5`, `1-5`, each also with a step behind a slash.
+    /// Parses one range, such as `*`, `5` or `1-5`, into a bit set. The range may be followed by a
+    /// step, as in `*/10`.
     fn parse_range(&self, text: &str) -> Result<u64, ScheduleError> {
         let too_many = |what| ScheduleError::TooMany { what, text: text.to_owned() };
         let mut parts = text.split('/');
@@ -201,7 +207,8 @@ impl CronField {
             (_, Some(second)) => {
                 (self.parse_number_or_name(first)?, self.parse_number_or_name(second)?)
             }
-            // A start with a step runs to the end.
+            // A single number with a step, such as `5/10`, means the range from that number to the
+            // field's maximum.
             (_, None) if step.is_some() => (self.parse_number_or_name(first)?, self.max),
             (_, None) => {
                 let only = self.parse_number_or_name(first)?;
@@ -250,10 +257,12 @@ fn parse_integer(text: &str) -> Result<u32, ScheduleError> {
     text.parse().map_err(|_| ScheduleError::Number(text.to_owned()))
 }
 
-/// Reads a period such as `1h30m10s`, as Go writes it. Parts of a second are dropped.
+/// Parses a duration in Go's syntax, such as `1h30m10s`, into whole seconds. Returns `None` if the
+/// duration is malformed or too long.
 pub fn duration_seconds(text: &str) -> Option<i64> {
     let seconds = skiff_duration::go_nanos(text)? / skiff_duration::SECOND;
-    // Stored schedules may have periods beyond Go's 292 years.
+    // Go limits a duration to 292 years. The limit here is higher, because stored schedules may
+    // have longer intervals.
     (seconds.abs() < 1_000_000_000_000_000).then_some(seconds as i64)
 }
 

@@ -1,9 +1,9 @@
-//! Times of a schedule, by the wall clock of a time zone.
+//! Computes the times at which a cron schedule runs, using the local time of a time zone.
 //!
-//! When clocks change, a schedule for every hour keeps its rhythm. A schedule for
-//! particular hours runs once for each of its wall-clock times: a time that the
-//! clocks skip moves by as much as they do, and only the first of two equal times
-//! counts.
+//! Daylight saving time makes the clocks skip or repeat some local times. A schedule that runs in
+//! every hour of the day keeps its regular interval. A schedule for particular hours runs once for
+//! each of its local times. If the clocks skip that time, the run moves forward by the length of
+//! the gap. If the time occurs twice, only the first occurrence counts.
 
 use std::iter::successors;
 
@@ -13,25 +13,27 @@ use jiff::tz::{AmbiguousOffset, TimeZone};
 
 use super::{Calendar, Schedule};
 
-/// Years without a time after which a schedule counts as impossible (February 30).
+/// How many years ahead to search for the next run. A schedule with no run in that period is
+/// treated as impossible, for example February 30.
 const MAX_SEARCH_YEARS: i16 = 5;
 
-/// The hours of a schedule for every hour.
+/// The bit set of a schedule's hours when all 24 hours match.
 const EVERY_HOUR: u64 = (1 << 24) - 1;
 
-/// The times of a schedule that is in force since a moment.
+/// Computes the run times of a cron schedule that has been active since a given time.
 #[derive(Debug, Clone, Copy)]
 pub struct Times<'a> {
-    /// The schedule.
+    /// The cron schedule whose run times are computed.
     pub schedule: &'a Schedule,
-    /// The time zone of its wall-clock times.
+    /// The time zone in which the schedule's hours and dates are interpreted.
     pub zone: &'a TimeZone,
-    /// All times are later than this moment. The period of `@every` begins here.
+    /// The time at which the schedule became active. All run times are later, and the first
+    /// interval of an `@every` schedule starts at this time.
     pub since: Timestamp,
 }
 
 impl<'a> Times<'a> {
-    /// The times later than `after`, the earliest first.
+    /// Returns the run times that are later than `after`, earliest first.
     pub fn after(self, after: Timestamp) -> Box<dyn Iterator<Item = Timestamp> + 'a> {
         let after = after.max(self.since);
         match self.schedule {
@@ -53,7 +55,8 @@ impl<'a> Times<'a> {
         }
     }
 
-    /// The latest time that is not later than `until`.
+    /// Returns the most recent run time at or before `until`. Returns `None` if no run was due
+    /// between `since` and `until`.
     pub fn last(self, until: Timestamp) -> Option<Timestamp> {
         if until <= self.since {
             return None;
@@ -75,7 +78,8 @@ impl<'a> Times<'a> {
         }
     }
 
-    /// The end of the nth period since the beginning.
+    /// Returns the time that is `nth` times `period` seconds after `since`, or `None` if that time
+    /// is out of range.
     fn end_of_nth_period(self, nth: i64, period: i64) -> Option<Timestamp> {
         let second = self.since.as_second().checked_add(nth.checked_mul(period)?)?;
         Timestamp::from_second(second).ok()
@@ -83,7 +87,7 @@ impl<'a> Times<'a> {
 }
 
 impl Calendar {
-    /// The times of one date, the earliest first.
+    /// Returns the schedule's run times on the local date `date`, earliest first.
     fn run_times_on(&self, date: Date, zone: &TimeZone) -> Vec<Timestamp> {
         if !self.day_matches(date) {
             return Vec::new();
@@ -129,7 +133,8 @@ mod tests {
     use super::*;
     use crate::validation::cron::time_zone;
 
-    /// The first times after a moment, as wall-clock times with their offset.
+    /// Returns the first `count` run times after `after`, formatted as local times with their UTC
+    /// offset.
     fn formatted_run_times(schedule: &str, after: &str, count: usize) -> Vec<String> {
         let schedule = Schedule::parse(schedule).unwrap();
         let (time, zone) = after.trim_end_matches(']').split_once('[').unwrap();
@@ -154,7 +159,8 @@ mod tests {
             ("0 9 31 * *", "2026-03-31T09:00:00Z"),
             ("0 0 29 2 *", "2028-02-29T00:00:00Z"),
             ("0 0 * * mon", "2026-02-02T00:00:00Z"),
-            // Both fields given: either day matches.
+            // If both the day of the month and the weekday are given, a date needs to match only
+            // one of them.
             ("0 0 15 * 1", "2026-02-02T00:00:00Z"),
             ("30 8-10 * jan,Mar *", "2026-01-31T10:30:00Z"),
             ("1/20 * * * *", "2026-01-31T10:21:00Z"),
@@ -170,7 +176,7 @@ mod tests {
             let times = Times { schedule: &schedule, zone: after.time_zone(), since };
             let next = times.after(since).next().unwrap();
             assert_eq!(next.to_string(), expected, "{text}");
-            // The same time is the last one until shortly before the next.
+            // Until one second before the second run, `last` must return the first run.
             let second = times.after(next).next().unwrap();
             let before = Timestamp::from_second(second.as_second() - 1).unwrap();
             assert_eq!(times.last(before), Some(next), "{text}");
@@ -188,7 +194,7 @@ mod tests {
         let spring = "2026-03-29T00:40[Europe/Berlin]";
         let autumn = "2026-10-25T00:40[Europe/Berlin]";
         let cases = [
-            // From 02:00 to 03:00 there is no time in spring.
+            // In spring, the clocks skip the hour from 02:00 to 03:00.
             (
                 "daily at a skipped time",
                 "30 2 * * *",
@@ -202,7 +208,7 @@ mod tests {
                 spring,
                 vec!["29 01:00+01:00", "29 03:00+02:00", "29 04:00+02:00"],
             ),
-            // The time from 02:00 to 03:00 comes twice in autumn.
+            // In autumn, the hour from 02:00 to 03:00 occurs twice.
             (
                 "daily at a repeated time",
                 "30 2 * * *",
@@ -215,7 +221,7 @@ mod tests {
                 autumn,
                 vec!["25 01:00+02:00", "25 02:00+02:00", "25 02:00+01:00", "25 03:00+01:00"],
             ),
-            // These clocks change by half an hour.
+            // On Lord Howe Island, daylight saving time moves the clocks by only half an hour.
             (
                 "moved between others",
                 "15,40 2 * * *",

@@ -1,11 +1,12 @@
-//! Manifests as people write them, through the catalogue as the API server
-//! uses it: read, defaulted, prepared and checked.
+//! Tests with realistic manifests. Each manifest is decoded, defaulted, prepared and validated
+//! through the catalogue, as in the API server.
 
 use serde_json::{Value, json};
 
 use crate::catalogue::{self, FieldError, Part, Resource};
 
-/// The usual first manifests of tutorials: two deployments and their services.
+/// Manifests that are typical of a beginner's tutorial: two Deployments, their Services, a
+/// ConfigMap and a Secret.
 const GUESTBOOK: &str = r#"
 apiVersion: apps/v1
 kind: Deployment
@@ -77,7 +78,7 @@ metadata: {name: redis}
 stringData: {password: swordfish}
 "#;
 
-/// One of most other kinds.
+/// Example manifests for most of the kinds that `GUESTBOOK` does not cover.
 const OTHER_MANIFESTS: &str = r#"
 apiVersion: v1
 kind: Namespace
@@ -228,7 +229,8 @@ spec: {taints: [{key: dedicated, value: db, effect: NoSchedule}]}
 status: {capacity: {cpu: "4", memory: 8Gi, pods: "110"}}
 "#;
 
-/// The kind's entry and the object as it would be stored.
+/// Prepares a new object as the API server would. Returns the catalogue entry of the object's kind,
+/// and the object as it would be stored.
 fn prepare_for_storage(mut object: Value) -> (&'static Resource, Value) {
     let version = object["apiVersion"].as_str().unwrap();
     let (group, version) = version.split_once('/').unwrap_or(("", version));
@@ -262,7 +264,8 @@ fn typical_manifests_are_valid_and_unchanged_by_updates() {
         let description = format!("{} {}", resource.kind, object["metadata"]["name"]);
         assert_eq!(resource.behaviour.validate_create(&object), [], "{description}");
 
-        // Writing an object back as it was read changes and breaks nothing.
+        // An update that sends the stored object unchanged must be valid, and must not modify the
+        // object.
         let mut updated = object.clone();
         resource.behaviour.default(&mut updated);
         resource.behaviour.prepare_update(&mut updated, &object, Part::Main);

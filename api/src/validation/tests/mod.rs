@@ -1,9 +1,11 @@
-//! Tests over many kinds.
+//! Validation tests that cover many kinds at once.
 
 mod manifests;
 
-/// Clients choose the length of a list. Comparing each element with all earlier
-/// ones takes minutes for a body of three megabytes; a set takes none.
+/// Searches the validation code for patterns that compare each list item with all earlier items.
+///
+/// A client controls the length of a list. For a request body of three megabytes, such quadratic
+/// code takes minutes, while a `HashSet` takes almost no time.
 #[test]
 fn validation_is_not_quadratic() {
     fn collect_source_files(

@@ -1,6 +1,7 @@
-//! PodDisruptionBudgets of `policy/v1beta1`. There an empty selector selects
-//! nothing, while in `policy/v1` it selects everything. Conversions use these
-//! selectors instead:
+//! Converts PodDisruptionBudgets between `policy/v1beta1` and `policy/v1`.
+//!
+//! An empty selector selects no pods in `v1beta1`, but all pods in `v1`. To keep a selector's
+//! meaning, the conversion exchanges the selectors in each row of this table:
 //!
 //! | pods | v1beta1 | v1 |
 //! |---|---|---|
@@ -9,21 +10,22 @@
 
 use serde_json::{Value, json};
 
-/// The label that no pod has.
+/// A label that no pod has. A selector on this label therefore matches either no pods or all pods.
 const UNUSED_LABEL: &str = "pdb.kubernetes.io/deprecated-v1beta1-empty-selector-match";
 
-/// Rewrites a v1beta1 budget into a v1 one.
+/// Converts a PodDisruptionBudget from `v1beta1` to `v1`.
 pub(crate) fn to_v1(budget: &mut Value) {
     convert_empty_selector(budget, "DoesNotExist", "Exists");
 }
 
-/// Rewrites a v1 budget into a v1beta1 one.
+/// Converts a PodDisruptionBudget from `v1` to `v1beta1`.
 pub(crate) fn from_v1(budget: &mut Value) {
     convert_empty_selector(budget, "Exists", "DoesNotExist");
 }
 
-/// Replaces the selector by label with the operator `operator_to_clear` by an empty one, and an
-/// empty one by the selector by label with the operator `operator_for_empty`.
+/// Converts a selector whose meaning depends on the version. An empty selector becomes a selector
+/// on [`UNUSED_LABEL`] with the operator `operator_for_empty`. A selector on that label with the
+/// operator `operator_to_clear` becomes empty.
 fn convert_empty_selector(budget: &mut Value, operator_to_clear: &str, operator_for_empty: &str) {
     let Some(selector) = budget.pointer_mut("/spec/selector") else { return };
     let unused_label_selector =

@@ -1,15 +1,16 @@
-//! CertificateSigningRequests of `certificates.k8s.io/v1beta1`. Signer and usages
-//! are optional there, and conditions have no status.
+//! Converts CertificateSigningRequests from `certificates.k8s.io/v1beta1` to `v1`. In `v1beta1`,
+//! the signer name and the usages are optional, and conditions need no status.
 
 use serde_json::{Value, json};
 
 use super::objects_in_list_mut;
 use crate::field::FieldError;
 
-/// Default signer.
+/// The signer name that `v1beta1` uses if a request specifies no signer.
 const LEGACY_DEFAULT_SIGNER: &str = "kubernetes.io/legacy-unknown";
 
-/// Sets the defaults of v1beta1.
+/// Converts a CertificateSigningRequest from `v1beta1` to `v1` by setting the defaults of `v1beta1`
+/// explicitly.
 pub(crate) fn to_v1(request: &mut Value) {
     if let Some(spec) = request.get_mut("spec").and_then(Value::as_object_mut) {
         let defaults = [
@@ -28,7 +29,8 @@ pub(crate) fn to_v1(request: &mut Value) {
     }
 }
 
-/// Only v1beta1 accepts its default signer.
+/// Returns whether `v1beta1` accepts a request with this validation error. `v1beta1` accepts its
+/// default signer name, which `v1` rejects.
 pub(crate) fn is_allowed_in_v1beta1(error: &FieldError) -> bool {
     error.field == "spec.signerName" && error.value == LEGACY_DEFAULT_SIGNER
 }

@@ -1,12 +1,15 @@
-//! CustomResourceDefinitions of `apiextensions.k8s.io/v1beta1`: what all versions have
-//! in common may stand at the top, and unknown fields of objects are kept by default.
+//! Converts CustomResourceDefinitions between `apiextensions.k8s.io/v1beta1` and `v1`.
+//!
+//! In `v1beta1`, the fields that all versions of a CRD have in common may appear once, directly in
+//! `spec`. Also, unknown fields of custom resources are preserved by default.
 
 use serde_json::{Map, Value, json};
 
 use crate::field::FieldError;
 use crate::untyped::Place as _;
 
-/// Fields that v1 has in each version.
+/// The fields that `v1beta1` allows directly in `spec`, but `v1` only inside each version. Each
+/// pair has the name in `spec` and the name inside a version.
 const SHARED_FIELDS: [(&str, &str); 3] = [
     ("validation", "schema"),
     ("subresources", "subresources"),
@@ -88,7 +91,8 @@ pub(crate) fn from_v1(definition: &mut Value) {
     }
 }
 
-/// v1beta1 allowed unknown fields in all objects.
+/// Returns whether `v1beta1` accepts a CRD with this validation error. `v1beta1` allows
+/// `spec.preserveUnknownFields: true`, which `v1` rejects.
 pub(crate) fn is_allowed_in_v1beta1(error: &FieldError) -> bool {
     error.field == "spec.preserveUnknownFields"
 }

@@ -1,4 +1,5 @@
-//! Claims and slices of `resource.k8s.io` before v1.
+//! Converts ResourceClaims, ResourceClaimTemplates and ResourceSlices between the old versions of
+//! `resource.k8s.io` and `v1`.
 //!
 //! ```text
 //! v1beta1                            v1
@@ -6,20 +7,21 @@
 //! devices[].basic.attributes         devices[].attributes
 //! ```
 //!
-//! In v1alpha3 a capacity is a plain quantity, later an object with a `value`.
-//! v1beta2 has the form of v1.
+//! In `v1alpha3`, a device's capacity is a plain quantity. In later versions, it is an object with
+//! the field `value`. `v1beta2` has the same fields as `v1`.
 
 use serde_json::{Map, Value, json};
 
 use super::objects_in_list_mut;
 
-/// JSON pointers to the requests of a claim and of a claim template.
+/// The JSON pointers to the device requests in a ResourceClaim and in a ResourceClaimTemplate.
 const REQUEST_POINTERS: &[&str] = &["/spec/devices/requests", "/spec/spec/devices/requests"];
 
-/// Fields of a request that are the same in both forms.
+/// The fields of a device request that are in the same place in `v1beta1` and `v1`. In `v1`, all
+/// other fields are inside `exactly`.
 const COMMON_REQUEST_FIELDS: &[&str] = &["name", "firstAvailable"];
 
-/// Rewrites a v1beta1 claim, or a template of one, into that of v1.
+/// Converts a ResourceClaim or ResourceClaimTemplate from `v1beta1` to `v1`.
 pub(crate) fn claim_to_v1(claim: &mut Value) {
     for pointer in REQUEST_POINTERS {
         for request in objects_in_list_mut(claim, pointer) {
@@ -35,7 +37,7 @@ pub(crate) fn claim_to_v1(claim: &mut Value) {
     }
 }
 
-/// Rewrites a v1 claim, or a template of one, into that of v1beta1.
+/// Converts a ResourceClaim or ResourceClaimTemplate from `v1` to `v1beta1`.
 pub(crate) fn claim_from_v1(claim: &mut Value) {
     for pointer in REQUEST_POINTERS {
         for request in objects_in_list_mut(claim, pointer) {
@@ -46,7 +48,7 @@ pub(crate) fn claim_from_v1(claim: &mut Value) {
     }
 }
 
-/// Rewrites a v1beta1 slice into a v1 one.
+/// Converts a ResourceSlice from `v1beta1` to `v1`.
 pub(crate) fn slice_to_v1(slice: &mut Value) {
     for device in objects_in_list_mut(slice, "/spec/devices") {
         if let Some(Value::Object(basic)) = device.remove("basic") {
@@ -55,7 +57,7 @@ pub(crate) fn slice_to_v1(slice: &mut Value) {
     }
 }
 
-/// Rewrites a v1 slice into a v1beta1 one.
+/// Converts a ResourceSlice from `v1` to `v1beta1`.
 pub(crate) fn slice_from_v1(slice: &mut Value) {
     for device in objects_in_list_mut(slice, "/spec/devices") {
         let name = device.remove("name");
@@ -65,7 +67,7 @@ pub(crate) fn slice_from_v1(slice: &mut Value) {
     }
 }
 
-/// Rewrites a v1alpha3 slice into a v1 one.
+/// Converts a ResourceSlice from `v1alpha3` to `v1`.
 pub(crate) fn alpha_slice_to_v1(slice: &mut Value) {
     slice_to_v1(slice);
     for_each_capacity(slice, |capacity| {
@@ -75,7 +77,7 @@ pub(crate) fn alpha_slice_to_v1(slice: &mut Value) {
     });
 }
 
-/// Rewrites a v1 slice into a v1alpha3 one.
+/// Converts a ResourceSlice from `v1` to `v1alpha3`.
 pub(crate) fn alpha_slice_from_v1(slice: &mut Value) {
     for_each_capacity(slice, |capacity| {
         if let Some(value) = capacity.get_mut("value") {

@@ -1,10 +1,12 @@
-//! Events of `events.k8s.io` and of the core group, whose fields differ in name.
+//! Converts Events between `events.k8s.io` and the core API group. The two groups use different
+//! names for some fields.
 
 use serde_json::Value;
 
 use super::rename_field;
 
-/// Field names in `events.k8s.io/v1` and in the core group.
+/// The fields whose names differ. Each pair has the name in `events.k8s.io/v1` and the name in the
+/// core group.
 const RENAMED_FIELDS: &[(&str, &str)] = &[
     ("regarding", "involvedObject"),
     ("note", "message"),
@@ -15,7 +17,7 @@ const RENAMED_FIELDS: &[(&str, &str)] = &[
     ("deprecatedCount", "count"),
 ];
 
-/// Rewrites an `events.k8s.io/v1` event into a core one.
+/// Converts an Event from `events.k8s.io/v1` to the core group.
 pub(crate) fn to_core(event: &mut Value) {
     let Value::Object(map) = event else { return };
     for (new, core) in RENAMED_FIELDS {
@@ -23,8 +25,8 @@ pub(crate) fn to_core(event: &mut Value) {
     }
 }
 
-/// Rewrites an `events.k8s.io/v1beta1` event into a core one. Later
-/// versions have no state of a series.
+/// Converts an Event from `events.k8s.io/v1beta1` to the core group. The field `series.state` is
+/// removed, because later versions do not have it.
 pub(crate) fn beta_to_core(event: &mut Value) {
     if let Some(series) = event.get_mut("series").and_then(Value::as_object_mut) {
         series.remove("state");
@@ -32,7 +34,7 @@ pub(crate) fn beta_to_core(event: &mut Value) {
     to_core(event);
 }
 
-/// Rewrites a core event into an `events.k8s.io/v1` one.
+/// Converts an Event from the core group to `events.k8s.io/v1`.
 pub(crate) fn from_core(event: &mut Value) {
     let Value::Object(map) = event else { return };
     for (new, core) in RENAMED_FIELDS {

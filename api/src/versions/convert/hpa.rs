@@ -1,10 +1,12 @@
-//! HorizontalPodAutoscalers. v1 has one field for the CPU metric, v2 a list of
-//! metrics. `v2beta1` has that list with other field names, and
-//! `extensions/v1beta1` is v1 with other field names.
+//! Converts HorizontalPodAutoscalers between `autoscaling/v2` and the older versions.
 //!
-//! Fields that an old version lacks (other metrics, behaviour, conditions) are kept
-//! in annotations, so that updates through it lose nothing. Metrics have the form
-//! of `v2beta1` there.
+//! `v1` has a single field for the CPU metric, while `v2` has a list of metrics. `v2beta1` also has
+//! that list, but with other field names. `extensions/v1beta1` is like `v1`, but with other field
+//! names.
+//!
+//! An old version lacks some fields, such as other metrics, `behavior` and conditions. These fields
+//! are kept in annotations, so that an update through the old version loses nothing. In the
+//! annotations, metrics have the format of `v2beta1`.
 
 use serde_json::{Value, json};
 
@@ -14,9 +16,10 @@ use crate::field::FieldError;
 use crate::meta::annotation;
 use crate::untyped::Place as _;
 
-/// A field that an old version keeps in an annotation.
+/// A field of `v2` that an old version lacks, and the annotation in which that version keeps the
+/// field's value.
 struct FieldInAnnotation {
-    /// `spec` or `status`.
+    /// The top-level field that contains this field: `spec` or `status`.
     part: &'static str,
     field: &'static str,
     annotation: &'static str,
@@ -47,7 +50,7 @@ const FIELDS_IN_V1_ANNOTATIONS: [FieldInAnnotation; 4] = [
     },
 ];
 
-/// Rewrites a v1 autoscaler into a v2 one.
+/// Converts a HorizontalPodAutoscaler from `v1` to `v2`.
 pub(crate) fn v1_to_v2(hpa: &mut Value) {
     FIELDS_IN_V1_ANNOTATIONS.iter().for_each(|field| field.restore_from_annotation(hpa));
     cpu_percentage_to_metric(hpa, "spec", "targetCPUUtilizationPercentage", "metrics", "target");
@@ -60,7 +63,7 @@ pub(crate) fn v1_to_v2(hpa: &mut Value) {
     );
 }
 
-/// Rewrites a v2 autoscaler into a v1 one.
+/// Converts a HorizontalPodAutoscaler from `v2` to `v1`.
 pub(crate) fn v2_to_v1(hpa: &mut Value) {
     metric_to_cpu_percentage(hpa, "spec", "targetCPUUtilizationPercentage", "metrics", "target");
     metric_to_cpu_percentage(
@@ -71,26 +74,26 @@ pub(crate) fn v2_to_v1(hpa: &mut Value) {
         "current",
     );
     FIELDS_IN_V1_ANNOTATIONS.iter().for_each(|field| field.move_into_annotation(hpa));
-    // v1 requires the counts of its status.
+    // In `v1`, the status must contain both replica counts.
     if let Some(status) = hpa.get_mut("status").and_then(Value::as_object_mut) {
         status.entry("currentReplicas").or_insert(json!(0));
         status.entry("desiredReplicas").or_insert(json!(0));
     }
 }
 
-/// Rewrites a v2beta1 autoscaler into a v2 one.
+/// Converts a HorizontalPodAutoscaler from `v2beta1` to `v2`.
 pub(crate) fn v2beta1_to_v2(hpa: &mut Value) {
     BEHAVIOR.restore_from_annotation(hpa);
     for_each_metric_list(hpa, metrics::to_v2);
 }
 
-/// Rewrites a v2 autoscaler into a v2beta1 one.
+/// Converts a HorizontalPodAutoscaler from `v2` to `v2beta1`.
 pub(crate) fn v2_to_v2beta1(hpa: &mut Value) {
     for_each_metric_list(hpa, metrics::from_v2);
     BEHAVIOR.move_into_annotation(hpa);
 }
 
-/// Rewrites an autoscaler of `extensions/v1beta1` into a v2 one.
+/// Converts a HorizontalPodAutoscaler from `extensions/v1beta1` to `autoscaling/v2`.
 pub(crate) fn extensions_to_v2(hpa: &mut Value) {
     if let Some(spec) = hpa.get_mut("spec").and_then(Value::as_object_mut) {
         rename_field(spec, "scaleRef", "scaleTargetRef");
@@ -105,7 +108,7 @@ pub(crate) fn extensions_to_v2(hpa: &mut Value) {
     v1_to_v2(hpa);
 }
 
-/// Rewrites a v2 autoscaler into one of `extensions/v1beta1`.
+/// Converts a HorizontalPodAutoscaler from `autoscaling/v2` to `extensions/v1beta1`.
 pub(crate) fn v2_to_extensions(hpa: &mut Value) {
     v2_to_v1(hpa);
     let Some(spec) = hpa.get_mut("spec").and_then(Value::as_object_mut) else { return };
@@ -119,7 +122,7 @@ pub(crate) fn v2_to_extensions(hpa: &mut Value) {
 }
 
 impl FieldInAnnotation {
-    /// Puts the field's value into its annotation.
+    /// Removes the field from the autoscaler, and stores its value as JSON in the annotation.
     fn move_into_annotation(&self, hpa: &mut Value) {
         let part = hpa.get_mut(self.part).and_then(Value::as_object_mut);
         let Some(mut value) = part.and_then(|part| part.remove(self.field)) else { return };
@@ -134,8 +137,8 @@ impl FieldInAnnotation {
         set_annotation(hpa, self.annotation, value.to_string());
     }
 
-    /// Takes the field's value out of its annotation. Malformed text
-    /// stays there.
+    /// Restores the field from its annotation, and removes the annotation. If the annotation is not
+    /// valid JSON, the autoscaler is left unchanged.
     fn restore_from_annotation(&self, hpa: &mut Value) {
         let text = annotation(hpa, self.annotation);
         let Some(mut value) = text.and_then(|text| serde_json::from_str(text).ok()) else { return };
@@ -152,8 +155,8 @@ impl FieldInAnnotation {
     }
 }
 
-/// Changes the first letter of all keys to lower case. Upstream writes the
-/// behaviour with the names of its Go fields, and accepts both.
+/// Changes the first letter of every key to lower case, also in nested objects. Kubernetes writes
+/// the `behavior` annotation with the capitalized names of its Go fields, and reads both spellings.
 fn lowercase_first_letter_of_keys(value: &mut Value) {
     match value {
         Value::Array(items) => items.iter_mut().for_each(lowercase_first_letter_of_keys),
@@ -181,6 +184,8 @@ fn for_each_metric_list(hpa: &mut Value, change: fn(&mut Value, TargetOrCurrent)
     }
 }
 
+/// Replaces the CPU percentage in `field` by an entry in the list of metrics `list_field`. The
+/// entry contains the percentage below `value_field`, which is `target` or `current`.
 fn cpu_percentage_to_metric(
     hpa: &mut Value,
     part: &str,
@@ -200,6 +205,8 @@ fn cpu_percentage_to_metric(
     }
 }
 
+/// The reverse of [`cpu_percentage_to_metric`]. Replaces the first metric for CPU utilization by a
+/// percentage in `field`.
 fn metric_to_cpu_percentage(
     hpa: &mut Value,
     part: &str,
@@ -223,7 +230,8 @@ fn metric_to_cpu_percentage(
     }
 }
 
-/// The dropped versions accepted a target without an API group.
+/// Returns whether the dropped versions accept an autoscaler with this validation error. They
+/// accept a `scaleTargetRef` without an API group.
 pub(crate) fn is_allowed_in_dropped_versions(error: &FieldError) -> bool {
     error.field == "spec.scaleTargetRef.apiVersion"
 }

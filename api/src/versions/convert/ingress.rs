@@ -1,4 +1,5 @@
-//! Ingresses of `extensions/v1beta1` and `networking.k8s.io/v1beta1`.
+//! Converts Ingresses between `networking.k8s.io/v1` and the `v1beta1` versions of `extensions` and
+//! `networking.k8s.io`.
 //!
 //! ```text
 //! v1beta1                          v1
@@ -13,7 +14,7 @@ use serde_json::{Map, Value, json};
 
 use super::rename_field;
 
-/// Rewrites a v1beta1 ingress into a v1 one.
+/// Converts an Ingress from `v1beta1` to `v1`.
 pub(crate) fn to_v1(ingress: &mut Value) {
     let Some(spec) = ingress.get_mut("spec").and_then(Value::as_object_mut) else { return };
     rename_field(spec, "backend", "defaultBackend");
@@ -28,7 +29,7 @@ pub(crate) fn to_v1(ingress: &mut Value) {
     });
 }
 
-/// Rewrites a v1 ingress into a v1beta1 one.
+/// Converts an Ingress from `v1` to `v1beta1`.
 pub(crate) fn from_v1(ingress: &mut Value) {
     let Some(spec) = ingress.get_mut("spec").and_then(Value::as_object_mut) else { return };
     rename_field(spec, "defaultBackend", "backend");

@@ -1,12 +1,12 @@
-//! Jobs of `extensions/v1beta1`. They select pods by the labels of their template,
-//! unless `autoSelector` asks for a generated selector.
+//! Converts Jobs between `extensions/v1beta1` and `batch/v1`. In the old version, a Job selects
+//! pods by the labels of its template, unless `autoSelector` requests a generated selector.
 
 use serde_json::{Value, json};
 
-/// Rewrites an old job into a `batch/v1` one.
+/// Converts a Job from `extensions/v1beta1` to `batch/v1`.
 ///
-/// Jobs without selector get a generated one. Otherwise two Jobs from one template
-/// would count each other's pods.
+/// A Job without a selector gets a generated selector. If it selected pods by its template's
+/// labels, two Jobs with the same template would count each other's pods.
 pub(crate) fn to_batch(job: &mut Value) {
     let Some(spec) = job.get_mut("spec").and_then(Value::as_object_mut) else { return };
     let automatic = spec.remove("autoSelector").is_some_and(|auto| auto == true);
@@ -15,7 +15,7 @@ pub(crate) fn to_batch(job: &mut Value) {
     }
 }
 
-/// Rewrites a `batch/v1` job into an old one.
+/// Converts a Job from `batch/v1` to `extensions/v1beta1`.
 pub(crate) fn from_batch(job: &mut Value) {
     let Some(spec) = job.get_mut("spec").and_then(Value::as_object_mut) else { return };
     if spec.remove("manualSelector").is_none_or(|manual| manual != true) {

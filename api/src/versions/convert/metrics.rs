@@ -1,5 +1,5 @@
-//! Metrics of horizontal pod autoscalers as `autoscaling/v2beta1` names them,
-//! and as the annotations of `autoscaling/v1` still do.
+//! Converts the metrics of a HorizontalPodAutoscaler between the formats of `autoscaling/v2beta1`
+//! and `autoscaling/v2`. The annotations of `autoscaling/v1` also use the format of `v2beta1`.
 //!
 //! ```text
 //! v2beta1                              v2
@@ -13,20 +13,20 @@ use serde_json::{Map, Value, json};
 
 use super::rename_field;
 
-/// The sources that a metric can have.
+/// The fields of a metric that can describe its source. A valid metric has exactly one of them.
 const SOURCES: &[&str] = &["containerResource", "external", "object", "pods", "resource"];
 
-/// The value of a metric that a target refers to.
+/// Tells whether a list of metrics contains the target values or the measured values.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum TargetOrCurrent {
-    /// The one to aim at, in `spec.metrics`.
+    /// The values that the autoscaler tries to reach, in `spec.metrics`.
     Target,
-    /// The measured one, in `status.currentMetrics`.
+    /// The measured values, in `status.currentMetrics`.
     Current,
 }
 
 impl TargetOrCurrent {
-    /// The field of v2 that has it.
+    /// Returns the name of the field that contains the values in a `v2` metric source.
     fn v2_field_name(self) -> &'static str {
         match self {
             Self::Target => "target",
@@ -34,7 +34,8 @@ impl TargetOrCurrent {
         }
     }
 
-    /// Its names in the old form and within the field of v2.
+    /// Returns the names of the value fields. Each pair has the name in `v2beta1` and the name in
+    /// `v2`.
     fn old_and_new_value_names(self) -> [(&'static str, &'static str); 3] {
         match self {
             Self::Target => [
@@ -51,12 +52,13 @@ impl TargetOrCurrent {
     }
 }
 
-/// Rewrites a list of metrics into the form of v2. One that has it stays.
+/// Converts a list of metrics from `v2beta1` to `v2`. A metric that already has the `v2` format is
+/// left unchanged.
 pub(super) fn to_v2(metrics: &mut Value, role: TargetOrCurrent) {
     for_each_source(metrics, |kind, source| source_to_v2(kind, source, role));
 }
 
-/// Rewrites a list of metrics of v2 into the old form.
+/// Converts a list of metrics from `v2` to `v2beta1`.
 pub(super) fn from_v2(metrics: &mut Value, role: TargetOrCurrent) {
     for_each_source(metrics, |kind, source| source_from_v2(kind, source, role));
 }
@@ -89,7 +91,8 @@ fn source_to_v2(kind: &str, source: &mut Map<String, Value>, role: TargetOrCurre
         rename_field(source, "target", "describedObject");
         if let Some(average) = source.remove("averageValue") {
             values.insert("averageValue".to_owned(), average);
-            // The old form had to have a value, if only for show.
+            // `v2beta1` requires a plain value even if the metric uses an average, so a zero is
+            // only a placeholder.
             if values.get("value").is_some_and(is_zero) {
                 values.remove("value");
             }

@@ -1,9 +1,9 @@
-//! Conversions between versions of a kind. Each kind has a file with pairs of
-//! functions that rewrite an object in place.
+//! Converts objects between the versions of a kind. Each kind has a file with pairs of functions,
+//! one for each direction, that change an object in place.
 //!
-//! Old versions had defaults of their own, which their manifests rely on. The
-//! conversion to the current kind sets them explicitly. Fields that the current
-//! kind does not have are kept in annotations, under upstream's keys.
+//! Old versions had different defaults, and old manifests rely on them. The conversion to the
+//! current version therefore sets these defaults explicitly. Fields that the current version does
+//! not have are kept in annotations, with the same keys that Kubernetes uses.
 
 pub(super) mod budget;
 pub(super) mod certificates;
@@ -25,15 +25,15 @@ mod metrics;
 
 use serde_json::{Map, Value, json};
 
-/// Renames a field if it is there.
+/// Renames the field `from` to `to`. Does nothing if the field is missing.
 fn rename_field(map: &mut Map<String, Value>, from: &str, to: &str) {
     if let Some(value) = map.remove(from) {
         map.insert(to.to_owned(), value);
     }
 }
 
-/// The object in `field`, created if missing. `None` if the field has another type,
-/// which the current kind refuses.
+/// Returns the JSON object in `field`, and creates it if the field is missing or null. Returns
+/// `None` if the field has another type. The current kind rejects such a value later.
 fn ensure_object_field<'a>(
     object: &'a mut Value,
     field: &str,
@@ -45,7 +45,7 @@ fn ensure_object_field<'a>(
     slot.as_object_mut()
 }
 
-/// The objects in the list at a JSON pointer.
+/// Iterates over the JSON objects in the list at a JSON pointer. Items of other types are skipped.
 fn objects_in_list_mut<'a>(
     object: &'a mut Value,
     pointer: &str,
@@ -54,7 +54,7 @@ fn objects_in_list_mut<'a>(
     list.into_iter().flatten().filter_map(Value::as_object_mut)
 }
 
-/// Sets an annotation.
+/// Sets the annotation `key` on an object, and creates the map of annotations if necessary.
 fn set_annotation(object: &mut Value, key: &str, text: String) {
     let Some(metadata) = ensure_object_field(object, "metadata") else { return };
     let annotations = metadata.entry("annotations").or_insert(Value::Null);
@@ -66,7 +66,8 @@ fn set_annotation(object: &mut Value, key: &str, text: String) {
     }
 }
 
-/// Removes an annotation, and the map if it was the last one.
+/// Removes the annotation `key`. If it was the last annotation, also removes the empty field
+/// `metadata.annotations`.
 fn remove_annotation(object: &mut Value, key: &str) {
     let Some(metadata) = object.get_mut("metadata").and_then(Value::as_object_mut) else { return };
     if let Some(annotations) = metadata.get_mut("annotations").and_then(Value::as_object_mut)

@@ -1,22 +1,23 @@
-//! PriorityLevelConfigurations of the beta versions of
-//! `flowcontrol.apiserver.k8s.io`. Zero shares mean the default there, while v1
-//! accepts zero as a value.
+//! Converts PriorityLevelConfigurations between the beta versions of `flowcontrol.apiserver.k8s.io`
+//! and `v1`. In the beta versions, zero concurrency shares mean "use the default". In `v1`, zero is
+//! a normal value.
 
 use serde_json::{Map, Value, json};
 
 use super::{remove_annotation, rename_field, set_annotation};
 use crate::meta::annotation;
 
-/// Annotation for explicit zero shares in v1beta3.
+/// The annotation which tells `v1beta3` that zero concurrency shares really mean zero, not the
+/// default.
 const PRESERVE_ZERO_ANNOTATION: &str =
     "flowcontrol.k8s.io/v1beta3-preserve-zero-concurrency-shares";
 
 const SHARES: &str = "nominalConcurrencyShares";
 
-/// Field for the shares before v1beta3.
+/// The name of the field for concurrency shares in the versions before `v1beta3`.
 const OLD_SHARES: &str = "assuredConcurrencyShares";
 
-/// Rewrites a level of v1beta3 into a v1 one.
+/// Converts a PriorityLevelConfiguration from `v1beta3` to `v1`.
 pub(crate) fn v1beta3_to_v1(level: &mut Value) {
     if annotation(level, PRESERVE_ZERO_ANNOTATION).is_some() {
         remove_annotation(level, PRESERVE_ZERO_ANNOTATION);
@@ -25,14 +26,14 @@ pub(crate) fn v1beta3_to_v1(level: &mut Value) {
     }
 }
 
-/// Rewrites a v1 level into one of v1beta3.
+/// Converts a PriorityLevelConfiguration from `v1` to `v1beta3`.
 pub(crate) fn v1_to_v1beta3(level: &mut Value) {
     if limited_settings_mut(level).is_some_and(|limited| limited.get(SHARES) == Some(&json!(0))) {
         set_annotation(level, PRESERVE_ZERO_ANNOTATION, String::new());
     }
 }
 
-/// Rewrites a level of v1beta2 or before into a v1 one.
+/// Converts a PriorityLevelConfiguration from `v1beta2` or an earlier version to `v1`.
 pub(crate) fn v1beta2_to_v1(level: &mut Value) {
     if let Some(limited) = limited_settings_mut(level) {
         rename_field(limited, OLD_SHARES, SHARES);
@@ -40,7 +41,7 @@ pub(crate) fn v1beta2_to_v1(level: &mut Value) {
     remove_shares_if_zero(level);
 }
 
-/// Rewrites a v1 level into one of v1beta2 or before.
+/// Converts a PriorityLevelConfiguration from `v1` to `v1beta2` or an earlier version.
 pub(crate) fn v1_to_v1beta2(level: &mut Value) {
     if let Some(limited) = limited_settings_mut(level) {
         rename_field(limited, SHARES, OLD_SHARES);

@@ -1,5 +1,5 @@
-//! Role bindings of `rbac.authorization.k8s.io/v1alpha1`, whose subjects name
-//! an API version where later ones name a group.
+//! Converts RoleBindings and ClusterRoleBindings between `rbac.authorization.k8s.io/v1alpha1` and
+//! `v1`. In `v1alpha1`, a subject has the field `apiVersion` instead of `apiGroup`.
 
 use serde_json::{Value, json};
 
@@ -7,7 +7,7 @@ use super::objects_in_list_mut;
 
 const GROUP: &str = "rbac.authorization.k8s.io";
 
-/// Rewrites a v1alpha1 binding into a v1 one.
+/// Converts a RoleBinding or ClusterRoleBinding from `v1alpha1` to `v1`.
 pub(crate) fn to_v1(binding: &mut Value) {
     for subject in objects_in_list_mut(binding, "/subjects") {
         if let Some(Value::String(version)) = subject.remove("apiVersion")
@@ -15,7 +15,7 @@ pub(crate) fn to_v1(binding: &mut Value) {
         {
             subject.insert("apiGroup".to_owned(), group.into());
         }
-        // The user `*` stood for everybody who is logged in.
+        // In `v1alpha1`, the user name `*` means all authenticated users.
         if subject.get("kind").is_some_and(|kind| kind == "User")
             && subject.get("name").is_some_and(|name| name == "*")
         {
@@ -25,7 +25,7 @@ pub(crate) fn to_v1(binding: &mut Value) {
     }
 }
 
-/// Rewrites a v1 binding into a v1alpha1 one.
+/// Converts a RoleBinding or ClusterRoleBinding from `v1` to `v1alpha1`.
 pub(crate) fn from_v1(binding: &mut Value) {
     for subject in objects_in_list_mut(binding, "/subjects") {
         subject.remove("apiGroup");

@@ -1,14 +1,16 @@
-//! Runtime classes of `node.k8s.io/v1alpha1`, which had a `spec`.
+//! Converts RuntimeClasses between `node.k8s.io/v1alpha1` and `v1`. In `v1alpha1`, the fields are
+//! inside `spec`. In `v1`, they are at the top level.
 
 use serde_json::{Map, Value};
 
 use super::rename_field;
 
-/// The fields that moved out of `spec`.
+/// The fields that `v1alpha1` has inside `spec`. Each pair has the name in `v1alpha1` and the name
+/// in `v1`.
 const MOVED_FIELDS: &[(&str, &str)] =
     &[("runtimeHandler", "handler"), ("overhead", "overhead"), ("scheduling", "scheduling")];
 
-/// Rewrites a v1alpha1 runtime class into a v1 one.
+/// Converts a RuntimeClass from `v1alpha1` to `v1`.
 pub(crate) fn to_v1(class: &mut Value) {
     let Some(class) = class.as_object_mut() else { return };
     if let Some(Value::Object(mut spec)) = class.remove("spec") {
@@ -19,7 +21,7 @@ pub(crate) fn to_v1(class: &mut Value) {
     }
 }
 
-/// Rewrites a v1 runtime class into a v1alpha1 one.
+/// Converts a RuntimeClass from `v1` to `v1alpha1`.
 pub(crate) fn from_v1(class: &mut Value) {
     let Some(class) = class.as_object_mut() else { return };
     let mut spec = Map::new();

@@ -1,5 +1,5 @@
-//! EndpointSlices of `discovery.k8s.io/v1beta1`, where the zone and the node of
-//! an endpoint stood in a map of labels.
+//! Converts EndpointSlices between `discovery.k8s.io/v1beta1` and `v1`. In `v1beta1`, the zone and
+//! the node of an endpoint are labels in the map `topology`.
 
 use crate::untyped::Place as _;
 use serde_json::{Map, Value, json};
@@ -7,7 +7,7 @@ use serde_json::{Map, Value, json};
 const ZONE: &str = "topology.kubernetes.io/zone";
 const HOST: &str = "kubernetes.io/hostname";
 
-/// Rewrites a v1beta1 slice into a v1 one.
+/// Converts an EndpointSlice from `v1beta1` to `v1`.
 pub(crate) fn to_v1(slice: &mut Value) {
     for endpoint in endpoints_mut(slice) {
         let Some(Value::Object(mut topology)) = endpoint.remove("topology") else { continue };
@@ -23,7 +23,7 @@ pub(crate) fn to_v1(slice: &mut Value) {
     }
 }
 
-/// Rewrites a v1 slice into a v1beta1 one.
+/// Converts an EndpointSlice from `v1` to `v1beta1`.
 pub(crate) fn from_v1(slice: &mut Value) {
     for endpoint in endpoints_mut(slice) {
         let mut topology = endpoint.remove("deprecatedTopology").unwrap_or_else(|| json!({}));

@@ -1,12 +1,13 @@
-//! Webhook configurations of `admissionregistration.k8s.io/v1beta1`, which has
-//! the fields of v1 and other defaults.
+//! Converts webhook configurations from `admissionregistration.k8s.io/v1beta1` to `v1`. Both
+//! versions have the same fields, but different defaults.
 
 use serde_json::{Value, json};
 
 use super::objects_in_list_mut;
 use crate::field::FieldError;
 
-/// Writes out what v1beta1 defaulted.
+/// Converts a webhook configuration from `v1beta1` to `v1` by setting the defaults of `v1beta1`
+/// explicitly.
 pub(crate) fn to_v1(configuration: &mut Value) {
     let defaults = [
         ("admissionReviewVersions", json!(["v1beta1"])),
@@ -25,7 +26,8 @@ pub(crate) fn to_v1(configuration: &mut Value) {
     }
 }
 
-/// v1beta1 let a webhook have side effects.
+/// Returns whether `v1beta1` accepts a configuration with this validation error. `v1beta1` allows
+/// the `sideEffects` values `Some` and `Unknown`, which `v1` rejects.
 pub(crate) fn is_allowed_in_v1beta1(error: &FieldError) -> bool {
     error.field.ends_with(".sideEffects") && (error.value == "Unknown" || error.value == "Some")
 }

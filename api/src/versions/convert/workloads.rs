@@ -1,20 +1,24 @@
-//! Deployments, StatefulSets, DaemonSets and ReplicaSets of `extensions/v1beta1`
-//! and `apps/v1beta1`.
+//! Converts Deployments, StatefulSets, DaemonSets and ReplicaSets between `apps/v1` and the old
+//! versions `extensions/v1beta1` and `apps/v1beta1`.
 
 use serde_json::{Value, json};
 
 use super::{remove_annotation, set_annotation};
 use crate::meta::annotation;
 
-/// Fields that have no place in `apps/v1`, and the annotations that keep them:
-/// the revision that a client wants a deployment rolled back to, and how often
-/// the template of a daemon set has changed.
+/// The annotation that keeps a Deployment's `spec.rollbackTo`, because `apps/v1` has no such field.
+/// Its value is the revision to which a client wants to roll back.
 const ROLLBACK_ANNOTATION: &str = "deprecated.deployment.rollback.to";
+/// The annotation that keeps a DaemonSet's `spec.templateGeneration`, because `apps/v1` has no such
+/// field. Its value grows with each change of the pod template.
 const GENERATION_ANNOTATION: &str = "deprecated.daemonset.template.generation";
 
-/// Writes out what the old versions defaulted: the selector is the template's
-/// labels, old ReplicaSets and Deployments kept more history, and StatefulSets
-/// and DaemonSets were updated by hand.
+/// Converts a workload to `apps/v1`, and sets the defaults of the old versions explicitly:
+///
+/// - The selector defaults to the labels of the pod template.
+/// - Deployments have a different `revisionHistoryLimit`. In `extensions/v1beta1`, they also have a
+///   different progress deadline and different settings for rolling updates.
+/// - StatefulSets and DaemonSets use the update strategy `OnDelete`.
 pub(crate) fn to_v1(object: &mut Value) {
     let kind = object["kind"].as_str().unwrap_or_default().to_owned();
     let is_extensions_version = object["apiVersion"] == "extensions/v1beta1";
@@ -38,7 +42,7 @@ pub(crate) fn to_v1(object: &mut Value) {
     match kind.as_str() {
         "Deployment" => {
             if is_extensions_version {
-                // Without a limit at all; `apps/v1` calls that the largest one.
+                // This version has no limits by default. In `apps/v1`, `i32::MAX` means "no limit".
                 spec.entry("revisionHistoryLimit").or_insert(json!(i32::MAX));
                 spec.entry("progressDeadlineSeconds").or_insert(json!(i32::MAX));
                 set_rolling_update_defaults(spec, &[("maxSurge", 1), ("maxUnavailable", 1)]);
@@ -58,7 +62,8 @@ pub(crate) fn to_v1(object: &mut Value) {
     }
 }
 
-/// Puts back the fields that an annotation keeps.
+/// Converts a workload from `apps/v1` to an old version, by restoring `rollbackTo` or
+/// `templateGeneration` from its annotation.
 pub(crate) fn from_v1(object: &mut Value) {
     let (key, field) = match object["kind"].as_str() {
         Some("Deployment") => (ROLLBACK_ANNOTATION, "rollbackTo"),

@@ -1,13 +1,16 @@
-//! The fields that Skiff stores and does not obey. `docs/reference/api.md` shows the same rows.
+//! The list of fields that Skiff stores, but that have no effect in Skiff. `docs/reference/api.md`
+//! shows the same rows.
 //!
-//! A change that implements a field removes it here.
+//! If you implement one of these fields, remove it from this list.
 
 use crate::gateway::authority;
 
-/// Keys that a `*` in [`FIELDS`] does not cover.
+/// The map keys that do have an effect in Skiff. A `*` in [`FIELDS_WITHOUT_EFFECT`] does not match
+/// them.
 pub(super) const KEYS_WITH_EFFECT: &[&str] = &[authority::OPTION, authority::HOSTS_OPTION];
 
-/// Kinds or parts, their fields without effect, and the outcome for the user.
+/// The fields that have no effect. Each row has the kinds or shared parts that contain the fields,
+/// the field paths, and the text that tells the user the consequence.
 pub(super) const FIELDS_WITHOUT_EFFECT: &[(&[&str], &[&str], &str)] = &[
     (
         &["volume", "PersistentVolume spec"],
@@ -129,11 +132,12 @@ pub(super) const FIELDS_WITHOUT_EFFECT: &[(&[&str], &[&str], &str)] = &[
     (&["BackendTLSPolicy"], &["spec.options[*]"], "Skiff's gateway has no TLS options"),
 ];
 
-/// The kinds in [`FIELDS`] that belong to the Gateway API.
+/// The kinds in [`FIELDS_WITHOUT_EFFECT`] that belong to the Gateway API.
 pub(super) const GATEWAY_KINDS: &[&str] =
     &["TLSRoute", "UDPRoute", "Gateway", "ListenerSet", "BackendTLSPolicy"];
 
-/// Parts that several kinds share: name, the kinds or parts that have it, and its field there.
+/// The parts that appear inside several kinds, such as a container. Each row has the part's name,
+/// the kinds or parts that contain it, and its field path there.
 pub(super) const SHARED_PARTS: &[(&str, &[&str], &str)] = &[
     ("Pod", &["PodTemplate"], "template"),
     (
@@ -149,7 +153,9 @@ pub(super) const SHARED_PARTS: &[(&str, &[&str], &str)] = &[
     ("PersistentVolume spec", &["PersistentVolume"], "spec"),
 ];
 
-/// Subsets of a kind: name, kind, and the JSON pointer and value that select them.
+/// Named subsets of a kind's objects, for warnings that apply only to those objects. Each row has
+/// the subset's name, the kind, a JSON pointer, and the value that an object must have at that
+/// pointer.
 pub(super) const KIND_VARIANTS: &[(&str, &str, &str, &str)] = &[
     ("StorageClass of local volumes", "StorageClass", "/provisioner", "skiff.dev/local"),
     ("IngressClass of Skiff", "IngressClass", "/spec/controller", crate::gateway::CONTROLLER),

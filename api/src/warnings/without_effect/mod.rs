@@ -1,8 +1,11 @@
-//! Warnings about kinds and fields that Skiff stores and does not obey.
+//! Warns about kinds and fields that Skiff stores, but that have no effect in Skiff.
 //!
-//! [`list`] has the fields; the catalogue marks whole kinds as `inert`. A field is a dotted
-//! path in which `[]` stands for each item and `[key]` for an entry of a map. With `: value`
-//! behind it, only that value counts. A key may end in `*`.
+//! The module [`list`] contains the fields. A whole kind without effect is marked as `inert` in the
+//! catalogue.
+//!
+//! A field is written as a path with dots. In a path, `[]` stands for each item of a list, and
+//! `[key]` stands for an entry of a map. A key that ends in `*` matches all keys with that prefix.
+//! If `: value` follows the path, only that value causes a warning.
 
 mod list;
 #[cfg(test)]
@@ -18,7 +21,8 @@ use crate::catalogue::Resource;
 use crate::field::Path;
 use crate::untyped::items;
 
-/// Warns about everything in an object that has no effect.
+/// Warns if an object's kind has no effect in Skiff, and about each of the object's fields that has
+/// no effect.
 pub(super) fn check_built_in_object(kind: &Resource, object: &Value, warnings: &mut Warnings) {
     if kind.inert {
         let name = format!("{} {}", kind.api_version(), kind.kind);
@@ -27,7 +31,8 @@ pub(super) fn check_built_in_object(kind: &Resource, object: &Value, warnings: &
     check_kind_or_part(kind.kind, object, None, warnings);
 }
 
-/// Warns about a custom object, if its kind is one of the Gateway API.
+/// Warns about fields without effect in a custom resource of the Gateway API. Other custom
+/// resources are not checked.
 pub(super) fn check_custom_resource(object: &Value, warnings: &mut Warnings) {
     let kind = object["kind"].as_str().unwrap_or_default();
     let group_and_version =
@@ -39,14 +44,15 @@ pub(super) fn check_custom_resource(object: &Value, warnings: &mut Warnings) {
     }
 }
 
-/// Warns about the ephemeral containers of a pod.
+/// Warns about fields without effect in a pod's ephemeral containers.
 pub(super) fn check_ephemeral_containers(pod: &Value, warnings: &mut Warnings) {
     for_each_value_at(pod, "spec.ephemeralContainers[]", None, &mut |container, path| {
         check_kind_or_part("container", container, Some(path), warnings);
     });
 }
 
-/// Warns about the fields of a kind or a part, and then about the parts within it.
+/// Warns about the fields without effect in `value`, and then in the parts that `value` contains.
+/// `place` is the name of a kind, or of a shared part such as `container`.
 fn check_kind_or_part(
     place: &str,
     value: &Value,
@@ -85,6 +91,7 @@ fn check_kind_or_part(
     }
 }
 
+/// Splits an entry such as `spec.hostUsers: false` into the field path and the optional value.
 fn split_path_and_value(field: &str) -> (&str, Option<&str>) {
     match field.split_once(':') {
         Some((path, value)) => (path, Some(value.trim_start())),
@@ -92,7 +99,8 @@ fn split_path_and_value(field: &str) -> (&str, Option<&str>) {
     }
 }
 
-/// The first name of a field, the text in its brackets, and the rest.
+/// Splits a field path into its first name, the text in the brackets after that name, and the
+/// remaining path. For example, `volumes[].nfs` gives `("volumes", Some(""), "nfs")`.
 fn split_first_path_step(field: &str) -> (&str, Option<&str>, &str) {
     let name_end = field.find(['.', '[']).unwrap_or(field.len());
     let (name, after_name) = field.split_at(name_end);
@@ -102,7 +110,9 @@ fn split_first_path_step(field: &str) -> (&str, Option<&str>, &str) {
     }
 }
 
-/// Calls `on_match` with each value of a field and its path.
+/// Calls `on_match` for each value that the field path `field` matches in `value`. The callback
+/// gets the value and its exact path. `path` is the path of `value` itself, or `None` for a whole
+/// object.
 pub(super) fn for_each_value_at(
     value: &Value,
     field: &str,

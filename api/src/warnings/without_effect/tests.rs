@@ -1,4 +1,5 @@
-//! The list against the schemas and the manual, and its warnings.
+//! Tests that the list of fields without effect matches the schemas and the manual, and that the
+//! fields cause warnings.
 
 use serde_json::json;
 

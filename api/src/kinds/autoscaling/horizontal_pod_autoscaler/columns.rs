@@ -1,4 +1,4 @@
-//! Columns of a HorizontalPodAutoscaler.
+//! The table columns that `kubectl get` shows for a HorizontalPodAutoscaler.
 
 use serde_json::Value;
 
@@ -32,7 +32,8 @@ pub(super) static PRINTER: Printer = Printer {
     },
 };
 
-/// Observed and target values of at most two metrics: `cpu: 10%/80%`.
+/// Formats the observed and the target value of an autoscaler's first two metrics, such as
+/// `cpu: 10%/80%`.
 fn format_metrics(hpa: &Value) -> String {
     let observed = items(&hpa["status"]["currentMetrics"]);
     let specs = items(&hpa["spec"]["metrics"]);
@@ -64,7 +65,8 @@ fn format_metric(spec: &Value, observed: Option<&Value>) -> String {
     };
     for field in ["averageUtilization", "averageValue", "value"] {
         if !target[field].is_null() {
-            // These two also come as plain values, so an average is marked.
+            // Object and external metrics can have either a total or an average as their target, so
+            // an average gets the suffix "(avg)".
             let needs_suffix = field == "averageValue" && matches!(source, "object" | "external");
             let average = if needs_suffix { " (avg)" } else { "" };
             return format!(

@@ -1,6 +1,7 @@
-//! HorizontalPodAutoscaler: adapts the number of replicas to metrics.
+//! The kind HorizontalPodAutoscaler, which adjusts the number of a workload's replicas based on
+//! metrics.
 //!
-//! Objects are stored as `autoscaling/v2` and also served as `autoscaling/v1`.
+//! Objects are stored as `autoscaling/v2`, and are also served as `autoscaling/v1`.
 
 mod columns;
 
@@ -47,7 +48,7 @@ const V1_VIEW: Legacy = Legacy {
     allows: |_| false,
 };
 
-/// The same objects as `autoscaling/v1`.
+/// The catalogue entry that serves the stored HorizontalPodAutoscalers as `autoscaling/v1`.
 pub(super) const V1: Resource = Resource {
     version: "v1",
     subresources: &[status("HorizontalPodAutoscaler", "autoscaling", "v1")],
@@ -56,8 +57,8 @@ pub(super) const V1: Resource = Resource {
     ..ENTRY
 };
 
-/// Fills in a HorizontalPodAutoscaler. The default metric is 80% of the requested
-/// CPU.
+/// Sets the defaults of a HorizontalPodAutoscaler. Without metrics, the target is an average usage
+/// of 80% of the requested CPU.
 fn set_defaults(autoscaler: &mut HorizontalPodAutoscaler) {
     let spec = autoscaler.spec.get_or_insert_default();
     fill(&mut spec.min_replicas, 1);
@@ -95,8 +96,8 @@ fn set_scale_up_defaults(rules: &mut HPAScalingRules) {
     fill(&mut rules.policies, vec![scaling_policy("Pods", 4), scaling_policy("Percent", 100)]);
 }
 
-/// Fills in the rules for scaling down. The controller has its own default for
-/// the stabilization window.
+/// Sets the defaults of the rules for scaling down. The stabilization window is left unset, because
+/// the autoscaler's controller has a default for it.
 fn set_scale_down_defaults(rules: &mut HPAScalingRules) {
     fill(&mut rules.select_policy, "Max".to_owned());
     fill(&mut rules.policies, vec![scaling_policy("Percent", 100)]);
@@ -207,7 +208,8 @@ fn validate_metric(errors: &mut Errors, metric: &MetricSpec, path: &Path<'_>) {
     }
 }
 
-/// Checks the names in the first source that a metric has.
+/// Validates the names and references in a metric's source, such as `object` or `pods`. If several
+/// sources are set, only the first source is checked.
 fn validate_first_metric_source(errors: &mut Errors, metric: &MetricSpec, path: &Path<'_>) {
     if let Some(source) = &metric.object {
         validate_object_reference(errors, &source.described_object, &path.child("describedObject"));
@@ -227,7 +229,8 @@ fn validate_first_metric_source(errors: &mut Errors, metric: &MetricSpec, path: 
     }
 }
 
-/// Checks the name of a metric, which is part of a path.
+/// Validates the name of a metric. The name must be a valid path segment, because it becomes part
+/// of a URL.
 fn validate_metric_name(errors: &mut Errors, metric: &MetricIdentifier, path: &Path<'_>) {
     let path = path.child("metric.name");
     if metric.name.is_empty() {

@@ -1,4 +1,4 @@
-//! Job: pods that run to completion.
+//! The kind Job, which runs pods to completion.
 
 pub(crate) mod spec;
 mod status;
@@ -42,8 +42,8 @@ pub(crate) const ENTRY: Resource = Resource {
 
 fn set_defaults(job: &mut Job) {
     let spec = job.spec.get_or_insert_default();
-    // A job without both runs one pod; one with a parallelism only is a work
-    // queue, which ends when any pod succeeds.
+    // A Job with neither `completions` nor `parallelism` runs one pod. A Job with only
+    // `parallelism` is a work queue, which is done when any of its pods succeeds.
     if spec.completions.is_none() && spec.parallelism.is_none() {
         spec.completions = Some(1);
     }
@@ -63,8 +63,8 @@ fn set_defaults(job: &mut Job) {
     }
 }
 
-/// Sets selector and template labels of a new Job from its UID, so that it selects
-/// only its own pods. A manual selector is kept.
+/// Generates the selector and the template labels of a new Job from the Job's UID, so that the Job
+/// selects only its own pods. Does nothing if `manualSelector` is true.
 fn generate_selector_and_labels(job: &mut Job) {
     let Some(name) = job.metadata.name.clone() else { return };
     let Some(uid) = job.metadata.uid.clone() else { return };
@@ -79,7 +79,8 @@ fn generate_selector_and_labels(job: &mut Job) {
     let match_labels = selector.match_labels.get_or_insert_default();
     let labels = labels.clone();
     match_labels.entry("batch.kubernetes.io/controller-uid".to_owned()).or_insert(uid);
-    // As `default` does, which ran before these labels were there.
+    // A Job without labels gets the labels of its pod template. `set_defaults` does the same, but
+    // it ran before these labels were generated.
     if job.metadata.labels.as_ref().is_none_or(|labels| labels.is_empty()) {
         job.metadata.labels = Some(labels);
     }
@@ -96,7 +97,8 @@ impl Validate for Job {
         if spec.completion_mode.as_deref() == Some("Indexed")
             && let Some(completions @ 1..) = spec.completions
         {
-            // The name of a pod's host is the job's with the index.
+            // In an Indexed Job, a pod's host name is the Job's name followed by the pod's index.
+            // Check the longest of these host names.
             let host = format!("{}-{}", text(&job.metadata.name), completions - 1);
             let name_path = Path::root("metadata.name");
             if !names::dns1123_label(&host).is_empty() {
@@ -108,7 +110,7 @@ impl Validate for Job {
         }
     }
 
-    /// Checks an update of a Job. The fields by which its pods are counted are
+    /// Validates an update of a Job. The fields that determine how the Job's pods are counted are
     /// immutable.
     fn validate_update(errors: &mut Errors, new: &Self, old: &Self, part: Part) {
         if part == Part::Status {
@@ -120,7 +122,8 @@ impl Validate for Job {
         let new = or_default(&new.spec);
         let old = or_default(&old.spec);
 
-        // An indexed job may grow or shrink, pods and indexes together.
+        // Only an Indexed Job may change `completions`, and only if the new value equals
+        // `parallelism`.
         let path = SPEC.child("completions");
         if new.completion_mode.as_deref() != Some("Indexed") {
             errors.immutable(&path, &new.completions, &old.completions);
@@ -147,8 +150,8 @@ impl Validate for Job {
     }
 }
 
-/// Whether two templates differ only in scheduling fields, which can change until
-/// a Job starts for the first time.
+/// Returns whether the pod templates of two Job specs differ only in scheduling fields, labels and
+/// annotations. A suspended Job may change these until it starts for the first time.
 fn only_scheduling_fields_differ(new: &JobSpec, old: &JobSpec) -> bool {
     // Undo the allowed changes. Any difference that remains is not allowed.
     let mut reverted = new.template.clone();
@@ -171,7 +174,8 @@ fn only_scheduling_fields_differ(new: &JobSpec, old: &JobSpec) -> bool {
     reverted == old.template
 }
 
-/// Checks the selector, which is generated before validation.
+/// Validates a Job's selector. The selector is required, because a missing selector is generated
+/// before validation.
 fn validate_selector(errors: &mut Errors, spec: &JobSpec) {
     let path = SPEC.child("selector");
     let Some(selector) = &spec.selector else {
@@ -197,8 +201,8 @@ fn generated_pod_labels<'a>(name: &'a str, uid: &'a str) -> [(&'static str, &'a 
     ]
 }
 
-/// Refuses labels and selectors that contradict the generated ones, as those of an exported
-/// Job do. They would select the pods of another Job.
+/// Rejects template labels and selectors that contradict the generated values, because they would
+/// select the pods of another Job. This happens if a user exports a Job and creates it again.
 fn validate_generated_selector(errors: &mut Errors, job: &Job, spec: &JobSpec) {
     let Some(selector) = &spec.selector else { return };
     let Some(uid) = &job.metadata.uid else { return };

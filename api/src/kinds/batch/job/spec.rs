@@ -1,4 +1,5 @@
-//! Job specifications, in Jobs and in the templates of CronJobs.
+//! Defaults and validation for a `JobSpec`, which appears both in a Job and in the Job template of
+//! a CronJob.
 
 use std::collections::HashSet;
 
@@ -9,14 +10,16 @@ use crate::indexes;
 use crate::kinds::core::pod::{defaults, spec};
 use crate::validation::names;
 
-/// Limits of an indexed job, whose status lists indexes.
+/// The maximum `parallelism` of an Indexed Job. Indexed Jobs have limits because their status lists
+/// the indexes.
 const INDEXED_MAX_PARALLELISM: i32 = 100_000;
 const MAX_FAILED_INDEXES: i32 = 100_000;
-/// Number of completions above which a job with limits per index has lower ones.
+/// If a Job uses `backoffLimitPerIndex` and has more completions than this number, lower limits
+/// apply to `parallelism` and `maxFailedIndexes`.
 const MANY_COMPLETIONS: i32 = 100_000;
 const LIMIT_WITH_MANY_COMPLETIONS: i32 = 10_000;
 
-/// Sets the defaults that Jobs and their templates share.
+/// Sets the defaults that apply both to a Job and to the Job template of a CronJob.
 pub(crate) fn set_shared_defaults(spec: &mut JobSpec) {
     for rule in spec.pod_failure_policy.iter_mut().flat_map(|policy| &mut policy.rules) {
         for pattern in rule.on_pod_conditions.iter_mut().flatten() {
@@ -30,7 +33,8 @@ pub(crate) fn validate_job_spec(errors: &mut Errors, spec: &JobSpec, path: &Path
     validate_non_negative_numbers(errors, spec, path);
     let mode = spec.completion_mode.as_deref();
     errors.one_of(&path.child("completionMode"), mode, &["Indexed", "NonIndexed"]);
-    // A failure policy judges only pods that have ended.
+    // A pod failure policy can only evaluate pods that have terminated. A Job with such a policy
+    // must therefore wait until a pod has failed before it replaces the pod.
     let allowed_replacement_policies: &[&str] = match &spec.pod_failure_policy {
         Some(_) => &["Failed"],
         None => &["Failed", "TerminatingOrFailed"],
@@ -156,7 +160,7 @@ fn validate_pod_failure_policy(
     }
 }
 
-/// Greatest number of conditions in a rule.
+/// The maximum number of `onPodConditions` patterns in one rule of a pod failure policy.
 const MAX_CONDITION_PATTERNS: usize = 20;
 
 fn validate_pod_failure_rule(

@@ -1,8 +1,9 @@
-//! Status of a Job: the transitions on which its clients rely, whichever controller
-//! writes it (`spec.managedBy`).
+//! Validates changes to a Job's status. Clients rely on these rules, no matter which controller
+//! manages the Job (see `spec.managedBy`).
 //!
-//! A rule applies only when one of its fields changes. So an update of the spec that
-//! breaks a rule for a moment does not keep the controller from mending it.
+//! A rule applies only when one of the status fields that it covers changes. An update of the spec
+//! can break a rule for a moment, and the controller must still be able to correct the status
+//! afterwards.
 
 use std::collections::HashSet;
 
@@ -13,7 +14,7 @@ use crate::conditions;
 use crate::field::{Errors, Path, json, list, or_default, text};
 use crate::indexes::{self, Indexes};
 
-/// Checks an update of the status.
+/// Validates an update of a Job's status.
 pub(super) fn validate_status_update(errors: &mut Errors, job: &Job, old_job: &Job) {
     let path = Path::root("status");
     let new = &*or_default(&job.status);
@@ -85,7 +86,7 @@ fn validate_condition_changes(
     path: &Path<'_>,
 ) {
     let changed = |type_: &str| is_condition_true(new, type_) != is_condition_true(old, type_);
-    // Two conditions that exclude each other, or of which the first needs the second.
+    // Each row has two conditions that must not both be true, and the error message for that case.
     let mutually_exclusive = [
         ("Complete", "Failed", "cannot set Complete=True and Failed=true conditions"),
         ("Complete", "FailureTarget", "cannot set Complete=True and FailureTarget=true conditions"),
@@ -108,6 +109,7 @@ fn validate_condition_changes(
             errors.invalid(path, Value::Null, detail);
         }
     }
+    // A final condition requires the condition that announces it.
     for (final_condition, prerequisite) in
         [("Failed", "FailureTarget"), ("Complete", "SuccessCriteriaMet")]
     {
@@ -181,7 +183,8 @@ fn validate_pod_counters(
     path: &Path<'_>,
 ) {
     let spec = or_default(&job.spec);
-    // An indexed job may shrink, and its completed indexes with it.
+    // An Indexed Job can be scaled down. It then loses some completed indexes, so `succeeded` may
+    // decrease.
     let can_scale_down =
         text(&spec.completion_mode) == "Indexed" && spec.completions == spec.parallelism;
     for (field, new, old, may_decrease) in [

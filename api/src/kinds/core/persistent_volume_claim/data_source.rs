@@ -1,4 +1,7 @@
-//! The source of a claim's data, which `dataSource` and the newer `dataSourceRef` both show.
+//! Validation and preparation of the source from which a new volume copies its data.
+//!
+//! A PersistentVolumeClaim shows this source in two fields: `dataSource` and the newer
+//! `dataSourceRef`.
 
 use k8s_openapi::api::core::v1::{
     PersistentVolumeClaim, PersistentVolumeClaimSpec, TypedLocalObjectReference,
@@ -9,7 +12,8 @@ use serde_json::Value;
 use crate::field::{Errors, Path, text};
 use crate::validation::names;
 
-/// Drops the sources that upstream ignores, and copies the other ones to both fields.
+/// Drops the data sources of a claim that Kubernetes ignores. Then makes a remaining source appear
+/// in both `dataSource` and `dataSourceRef`.
 pub(super) fn prepare_data_source(claim: &mut PersistentVolumeClaim) {
     const SUPPORTED_KINDS: [(&str, &str); 2] =
         [("", "PersistentVolumeClaim"), ("snapshot.storage.k8s.io", "VolumeSnapshot")];
@@ -22,7 +26,8 @@ pub(super) fn prepare_data_source(claim: &mut PersistentVolumeClaim) {
     sync_data_source_fields(spec);
 }
 
-/// The preparation for an update of `old`. A stored source is never dropped.
+/// Returns the function that prepares the data source in an update of the claim `old`. If the
+/// stored claim has a data source, that function drops nothing.
 pub(crate) fn prepare_function_for_update(old: &Value) -> fn(&mut PersistentVolumeClaim) {
     if old["spec"]["dataSource"].is_null() && old["spec"]["dataSourceRef"].is_null() {
         prepare_data_source
@@ -31,7 +36,8 @@ pub(crate) fn prepare_function_for_update(old: &Value) -> fn(&mut PersistentVolu
     }
 }
 
-/// Fills in either field from the other.
+/// If only one of `dataSource` and `dataSourceRef` is set, copies its value to the other field. A
+/// reference that specifies a namespace is not copied.
 pub(super) fn sync_data_source_fields(spec: &mut PersistentVolumeClaimSpec) {
     match (spec.data_source.clone(), &spec.data_source_ref) {
         (Some(TypedLocalObjectReference { api_group, kind, name }), None) => {

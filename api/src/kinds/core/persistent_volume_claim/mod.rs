@@ -1,4 +1,5 @@
-//! PersistentVolumeClaim: a request for storage.
+//! Defaults, validation and table columns of the PersistentVolumeClaim kind, which is a request for
+//! storage.
 
 pub(crate) mod data_source;
 mod update;
@@ -43,7 +44,7 @@ pub(crate) fn set_defaults(claim: &mut PersistentVolumeClaim) {
     }
 }
 
-/// Fills in the specification of a claim or claim template.
+/// Fills in the defaults of the spec of a PersistentVolumeClaim or of a claim template.
 pub(super) fn default_spec(spec: &mut PersistentVolumeClaimSpec) {
     fill(&mut spec.volume_mode, "Filesystem".to_owned());
     if let Some(amounts) = &mut spec.resources {
@@ -51,7 +52,8 @@ pub(super) fn default_spec(spec: &mut PersistentVolumeClaimSpec) {
     }
 }
 
-/// The older form of `storageClassName`.
+/// The annotation that sets a storage class. It is the older alternative to the field
+/// `storageClassName`.
 const STORAGE_CLASS_ANNOTATION: &str = "volume.beta.kubernetes.io/storage-class";
 const ACCESS_MODES: [&str; 4] =
     ["ReadOnlyMany", "ReadWriteMany", "ReadWriteOnce", "ReadWriteOncePod"];
@@ -71,7 +73,7 @@ impl Validate for PersistentVolumeClaim {
     }
 }
 
-/// Checks the specification of a claim or claim template.
+/// Checks the spec of a PersistentVolumeClaim or of a claim template.
 pub(crate) fn validate_claim_spec(
     errors: &mut Errors,
     spec: &PersistentVolumeClaimSpec,
@@ -167,16 +169,20 @@ static PRINTER: Printer = Printer {
     },
 };
 
+/// Returns the phase of a claim or volume for the `Status` column. A terminating object shows
+/// `Terminating`.
 pub(super) fn displayed_phase(object: &Value) -> &str {
     if is_deleting(object) { "Terminating" } else { table::text_or(&object["status"]["phase"], "") }
 }
 
+/// Returns the storage class of a claim or volume. The beta annotation takes precedence over
+/// `spec.storageClassName`.
 pub(super) fn storage_class_name(object: &Value) -> &str {
     let annotation = annotation(object, STORAGE_CLASS_ANNOTATION);
     annotation.unwrap_or_else(|| table::text_or(&object["spec"]["storageClassName"], ""))
 }
 
-/// Access modes as `kubectl` abbreviates them: `RWO,ROX`.
+/// Abbreviates a list of access modes as `kubectl` does, for example to `RWO,ROX`.
 pub(super) fn abbreviate_access_modes(modes: &Value) -> String {
     const ABBREVIATIONS: [(&str, &str); 4] = [
         ("ReadWriteOnce", "RWO"),

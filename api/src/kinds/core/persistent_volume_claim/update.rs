@@ -1,4 +1,4 @@
-//! Updates of a PersistentVolumeClaim and of its status.
+//! Validation of updates to a PersistentVolumeClaim and to its status.
 
 use std::cmp::Ordering;
 
@@ -14,14 +14,19 @@ use crate::kinds::core::pod::resources::{
 };
 use crate::validation::names;
 
-/// Checks an update. Volume and class can be set once; size and attributes of a bound
-/// claim can change.
-pub(super) fn main(errors: &mut Errors, new: &PersistentVolumeClaim, old: &PersistentVolumeClaim) {
+/// Checks an update of a claim's spec. `volumeName` and `storageClassName` can be set once. After
+/// the claim is bound, its requested size and its `volumeAttributesClassName` can change.
+pub(super) fn validate_spec_update(
+    errors: &mut Errors,
+    new: &PersistentVolumeClaim,
+    old: &PersistentVolumeClaim,
+) {
     let status = or_default(&old.status);
     let sets_class = validate_storage_class_update(errors, new, old);
     let mut new = new.spec.clone().unwrap_or_default();
     let mut old = old.spec.clone().unwrap_or_default();
-    // The parts that may change are made equal; then nothing must differ.
+    // Make the mutable fields equal in both copies of the spec. Any difference that remains is a
+    // forbidden change.
     data_source::sync_data_source_fields(&mut new);
     data_source::sync_data_source_fields(&mut old);
     if sets_class {
@@ -65,7 +70,8 @@ fn take_requested_size(spec: &mut PersistentVolumeClaimSpec) -> Option<Quantity>
     spec.resources.as_mut()?.requests.as_mut()?.remove("storage")
 }
 
-/// Whether the update rightly sets a first `storageClassName`. Only then may the annotation go.
+/// Rejects changes of a claim's storage class annotation, and returns whether the update validly
+/// sets `storageClassName` for the first time. Only such an update may remove the annotation.
 fn validate_storage_class_update(
     errors: &mut Errors,
     new: &PersistentVolumeClaim,

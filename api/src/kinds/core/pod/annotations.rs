@@ -1,5 +1,7 @@
-//! Annotations of pods and pod templates that have rules: the mirror annotation, the
-//! deletion cost, and the older forms of tolerations and security profiles.
+//! Validation of the annotations that have a special meaning in pods and pod templates.
+//!
+//! These are the mirror pod annotation, the deletion cost, and the annotations that are older
+//! alternatives to the fields for tolerations, seccomp and AppArmor.
 
 use std::collections::{BTreeSet, HashSet};
 
@@ -16,7 +18,7 @@ const MIRROR: &str = "kubernetes.io/config.mirror";
 const DELETION_COST: &str = "controller.kubernetes.io/pod-deletion-cost";
 const TOLERATIONS: &str = "scheduler.alpha.kubernetes.io/tolerations";
 const POD_SECCOMP: &str = "seccomp.security.alpha.kubernetes.io/pod";
-// A container's name follows these two.
+// The next two constants are prefixes. The full annotation key ends with a container's name.
 const CONTAINER_SECCOMP_PREFIX: &str = "container.seccomp.security.alpha.kubernetes.io/";
 const CONTAINER_APP_ARMOR_PREFIX: &str = "container.apparmor.security.beta.kubernetes.io/";
 
@@ -24,7 +26,8 @@ pub(super) fn is_mirror_pod(meta: &ObjectMeta) -> bool {
     annotation_value(meta, MIRROR).is_some()
 }
 
-/// Checks the annotations at `path`.
+/// Checks the special annotations of a pod or pod template. `path` is the field path of the
+/// annotations.
 pub(super) fn validate(errors: &mut Errors, meta: &ObjectMeta, spec: &PodSpec, path: &Path<'_>) {
     let Some(annotations) = &meta.annotations else { return };
     if let Some(value) = annotation_value(meta, MIRROR)
@@ -88,7 +91,8 @@ fn validate_annotation(
     }
 }
 
-/// Checks that profiles in annotations agree with those in the specification at `path`.
+/// Checks that the seccomp and AppArmor annotations specify the same profiles as the
+/// `securityContext` fields. `path` is the field path of `spec`.
 pub(super) fn validate_profiles_match_fields(
     errors: &mut Errors,
     meta: &ObjectMeta,
@@ -143,8 +147,9 @@ pub(super) fn validate_profiles_match_fields(
     });
 }
 
-/// Refuses changes of AppArmor annotations, and of the mirror annotation, which makes
-/// `drain` skip a pod.
+/// Rejects an update that adds, changes or removes an AppArmor annotation or the mirror pod
+/// annotation. The mirror pod annotation is protected because `kubectl drain` skips pods that have
+/// it.
 pub(super) fn reject_protected_annotation_changes(
     errors: &mut Errors,
     new: &ObjectMeta,
@@ -165,7 +170,8 @@ pub(super) fn reject_protected_annotation_changes(
     }
 }
 
-/// Type and local name of the profile in an annotation, as the fields spell them.
+/// Parses the value of a seccomp or AppArmor annotation. Returns the matching values of the fields
+/// `type` and `localhostProfile`, or `None` if the value is invalid.
 fn parse_profile_annotation(value: &str) -> Option<(&'static str, &str)> {
     match value {
         "unconfined" => Some(("Unconfined", "")),

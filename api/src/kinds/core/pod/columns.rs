@@ -1,5 +1,7 @@
-//! Columns of a Pod. The status column shows the most useful detail: why an
-//! init container or container waits, or else the phase.
+//! The table columns that `kubectl get pods` shows.
+//!
+//! The `Status` column shows the most useful detail. This is the reason why a container is waiting
+//! or has terminated, or else the pod's phase.
 
 use serde_json::Value;
 
@@ -59,7 +61,8 @@ struct PodSummary<'a> {
 impl<'a> PodSummary<'a> {
     fn count_restarts(&mut self, status: &'a Value) {
         self.restarts += table::integer_or_zero(&status["restartCount"]);
-        // Times in one format and zone order as text.
+        // These timestamps all have the same format and time zone, so comparing them as strings
+        // finds the latest.
         let finished = status["lastState"]["terminated"]["finishedAt"].as_str();
         self.last_restart = self.last_restart.max(finished);
     }
@@ -99,8 +102,8 @@ fn is_sidecar(container: &Value) -> bool {
     container["restartPolicy"] == "Always"
 }
 
-/// Summarizes the init containers up to the first unfinished one. Returns whether
-/// there is one.
+/// Adds the init containers to `summary`, and stops at the first container that has not finished.
+/// Returns `true` if there is such a container, which means that the pod is still initializing.
 fn summarize_init_containers<'a>(pod: &'a Value, summary: &mut PodSummary<'a>) -> bool {
     let specs = items(&pod["spec"]["initContainers"]);
     for (index, status) in items(&pod["status"]["initContainerStatuses"]).iter().enumerate() {
@@ -140,7 +143,8 @@ fn summarize_main_containers<'a>(pod: &'a Value, summary: &mut PodSummary<'a>) {
         }
     }
     let mut any_running = false;
-    // Backwards, so that the first container has the last word.
+    // Iterate backwards. Each container can overwrite the reason, and the first container's reason
+    // must win.
     for status in items(&pod["status"]["containerStatuses"]).iter().rev() {
         summary.count_restarts(status);
         let terminated = &status["state"]["terminated"];
@@ -160,7 +164,8 @@ fn summarize_main_containers<'a>(pod: &'a Value, summary: &mut PodSummary<'a>) {
     }
 }
 
-/// Reason, signal or exit code of a terminated container.
+/// Describes why a container terminated. Returns the reported reason, or else the signal, or else
+/// the exit code.
 fn termination_reason(terminated: &Value) -> String {
     match (table::text_or(&terminated["reason"], ""), table::integer_or_zero(&terminated["signal"]))
     {

@@ -1,4 +1,4 @@
-//! Containers: regular, init and ephemeral ones.
+//! Validation of a pod's regular, init and ephemeral containers.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 
@@ -15,7 +15,8 @@ use crate::kinds::core::pod::security::validate_container_security_context;
 use crate::validation::lists::validate_each;
 use crate::validation::names;
 
-/// Volumes and settings of the pod that the rules for its containers need.
+/// The parts of a pod that are needed to validate its containers: the spec, the volumes and the
+/// names of the resource claims.
 pub(crate) struct PodContext<'a> {
     spec: &'a PodSpec,
     volumes: HashMap<&'a str, &'a Volume>,
@@ -24,7 +25,8 @@ pub(crate) struct PodContext<'a> {
 
 impl<'a> PodContext<'a> {
     pub(super) fn new(spec: &'a PodSpec) -> Self {
-        // Of two volumes with one name, which are refused, the first counts.
+        // Duplicate volume names are reported elsewhere. Reverse the list here, so that the map
+        // keeps the first volume of each name.
         let volumes = list(&spec.volumes).iter().rev();
         let claims = list(&spec.resource_claims).iter();
         PodContext {
@@ -39,7 +41,7 @@ impl<'a> PodContext<'a> {
     }
 }
 
-/// Checks the regular containers of a pod. At least one is required.
+/// Checks the regular containers of a pod. A pod needs at least one regular container.
 pub(super) fn validate_containers(errors: &mut Errors, spec: &PodSpec, path: &Path<'_>) {
     if spec.containers.is_empty() {
         errors.required(path, "");
@@ -58,8 +60,8 @@ pub(super) fn validate_containers(errors: &mut Errors, spec: &PodSpec, path: &Pa
     reject_duplicate_host_ports(errors, &spec.containers, 0, path);
 }
 
-/// Checks the init containers. One with `restartPolicy: Always` is a sidecar and
-/// may have probes and lifecycle handlers like regular containers.
+/// Checks the init containers of a pod. An init container with `restartPolicy: Always` is a
+/// sidecar. Only sidecars may have probes and lifecycle handlers, as regular containers do.
 pub(super) fn validate_init_containers(errors: &mut Errors, spec: &PodSpec, path: &Path<'_>) {
     let containers = list(&spec.init_containers);
     let pod = PodContext::new(spec);
@@ -95,8 +97,8 @@ pub(super) fn validate_init_containers(errors: &mut Errors, spec: &PodSpec, path
         }
     }
     for (index, container) in containers.iter().enumerate() {
-        // Init containers run one after the other, so only the ports of one
-        // can clash with each other.
+        // Init containers run one after the other, so host ports can conflict only within a single
+        // init container.
         reject_duplicate_host_ports(errors, std::slice::from_ref(container), index, path);
     }
 }
@@ -122,7 +124,7 @@ fn validate_lifecycle_and_probes(
     }
 }
 
-/// Checks the ephemeral containers, which support fewer fields than others.
+/// Checks the ephemeral containers of a pod. They support fewer fields than regular containers.
 pub(super) fn validate_ephemeral_containers(errors: &mut Errors, spec: &PodSpec, path: &Path<'_>) {
     let init = list(&spec.init_containers);
     let regular_and_init_names: BTreeSet<&str> =
@@ -176,8 +178,8 @@ pub(super) fn validate_ephemeral_containers(errors: &mut Errors, spec: &PodSpec,
     }
 }
 
-/// Converts an ephemeral container to a regular one with the fields that the
-/// common rules need.
+/// Converts an ephemeral container to a `Container`, so that both types can share validation rules.
+/// Only the fields that those rules need are copied.
 pub(super) fn to_regular_container(container: &EphemeralContainer) -> Container {
     let container = container.clone();
     Container {
@@ -194,7 +196,8 @@ pub(super) fn to_regular_container(container: &EphemeralContainer) -> Container 
     }
 }
 
-/// Checks that environment files are in volumes that containers of the pod write.
+/// Checks that each environment variable with a `fileKeyRef` refers to an `emptyDir` volume, where
+/// the pod's containers can write the file.
 fn validate_env_file_volumes(
     errors: &mut Errors,
     container: &Container,
@@ -305,8 +308,8 @@ fn validate_ports(
     }
 }
 
-/// Refuses host ports that are used twice. `first_index` is the index of the first
-/// container.
+/// Rejects host ports that `containers` use more than once. `first_index` is the position of
+/// `containers[0]` in the pod's list, which the error's field path needs.
 fn reject_duplicate_host_ports(
     errors: &mut Errors,
     containers: &[Container],

@@ -1,5 +1,7 @@
-//! Environment variables, and the references to pod fields that they share
-//! with downward API volumes.
+//! Validation of environment variables.
+//!
+//! This file also checks references to pod fields and container resources. Both environment
+//! variables and downward API volumes use such references.
 
 use k8s_openapi::api::core::v1::{
     EnvFromSource, EnvVar, EnvVarSource, ObjectFieldSelector, ResourceFieldSelector,
@@ -31,7 +33,8 @@ const VOLUME_FIELDS: [&str; 5] = [
     "metadata.uid",
 ];
 
-/// All pod fields with a text form.
+/// All pod fields that a `fieldPath` can identify. Environment variables and downward API volumes
+/// each support only some of these fields.
 const KNOWN_FIELDS: [&str; 16] = [
     "metadata.annotations",
     "metadata.labels",
@@ -51,7 +54,7 @@ const KNOWN_FIELDS: [&str; 16] = [
     "status.podIPs",
 ];
 
-/// Container resources that a `resourceFieldRef` can name.
+/// The container resources that a `resourceFieldRef` can refer to.
 const SUPPORTED_RESOURCES: [&str; 6] = [
     "limits.cpu",
     "limits.ephemeral-storage",
@@ -61,7 +64,8 @@ const SUPPORTED_RESOURCES: [&str; 6] = [
     "requests.memory",
 ];
 
-/// Target of a reference to a pod field.
+/// How a container receives the value of a pod field or resource: as an environment variable, or as
+/// a file in a downward API volume.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum ExposedAs {
     Variable,
@@ -136,13 +140,14 @@ fn validate_key_reference(errors: &mut Errors, name: &str, key: &str, path: &Pat
     errors.required_format(&path.child("key"), key, names::config_key);
 }
 
-/// Checks the name of a ConfigMap or Secret. An optional one with a bad name is just missing.
+/// Checks the name in a reference to a ConfigMap or Secret. The name's format is only a portability
+/// rule, because an optional reference with a malformed name simply finds no object.
 fn validate_referenced_name(errors: &mut Errors, name: &str, rule: Format, path: &Path<'_>) {
     errors.non_empty(name, path);
     errors.portability(|errors| errors.optional_format(path, name, rule));
 }
 
-/// Checks `envFrom`: whole ConfigMaps and Secrets as environment variables.
+/// Checks `envFrom`, which turns all keys of a ConfigMap or Secret into environment variables.
 pub(super) fn validate_env_from(errors: &mut Errors, sources: &[EnvFromSource], path: &Path<'_>) {
     for (index, source) in sources.iter().enumerate() {
         let item_path = path.index(index);
@@ -173,7 +178,7 @@ pub(super) fn validate_env_from(errors: &mut Errors, sources: &[EnvFromSource], 
     }
 }
 
-/// Checks a reference to a field of the pod.
+/// Checks a `fieldRef`, which refers to a field of the pod, such as `metadata.name`.
 pub(super) fn validate_field_ref(
     errors: &mut Errors,
     reference: &ObjectFieldSelector,
@@ -217,13 +222,15 @@ pub(super) fn validate_field_ref(
     }
 }
 
-/// Splits `metadata.labels['app']` into the map and the key.
+/// Splits a field path such as `metadata.labels['app']` into the map (`metadata.labels`) and the
+/// key (`app`). Returns `None` if the path has no key.
 fn split_map_and_key(field: &str) -> Option<(&str, &str)> {
     let (map, rest) = field.split_once("['")?;
     Some((map, rest.strip_suffix("']")?))
 }
 
-/// Checks a reference to a resource of a container.
+/// Checks a `resourceFieldRef`, which refers to a request or limit of a container, such as
+/// `limits.cpu`.
 pub(super) fn validate_resource_field_ref(
     errors: &mut Errors,
     reference: &ResourceFieldSelector,
@@ -238,7 +245,7 @@ pub(super) fn validate_resource_field_ref(
     } else if resource.starts_with("limits.hugepages-")
         || resource.starts_with("requests.hugepages-")
     {
-        // Page sizes are the node's matter; any may be named.
+        // Accept every size of huge pages, because the available sizes depend on the node.
     } else {
         errors.one_of(&path.child("resource"), Some(resource), &SUPPORTED_RESOURCES);
     }
@@ -247,8 +254,8 @@ pub(super) fn validate_resource_field_ref(
     }
 }
 
-/// Checks the divisor of a resource value. Zero, the value of a missing divisor,
-/// means one.
+/// Checks the `divisor` of a `resourceFieldRef`. A missing divisor is stored as `0`, and has the
+/// same effect as `1`.
 fn validate_divisor(errors: &mut Errors, divisor: &str, resource: &str, path: &Path<'_>) {
     const CPU_DIVISORS: [&str; 2] = ["1m", "1"];
     const BYTE_DIVISORS: [&str; 13] =

@@ -1,6 +1,7 @@
-//! Updates of a Pod with scheduling gates. It has no node yet, so its choice
-//! of nodes may become narrower. Queueing controllers use this before they
-//! remove their gate.
+//! Validation of updates to a Pod that has scheduling gates.
+//!
+//! Such a pod is not scheduled yet, so an update may further restrict the nodes on which the pod
+//! can run. Queueing controllers make such updates before they remove their gate.
 
 use std::collections::HashSet;
 
@@ -12,7 +13,7 @@ use crate::field::{Errors, Path, json, list};
 
 const ONLY_ADDITIONS: &str = "only additions are allowed (no mutations or deletions)";
 
-/// Checks scheduling gates, which an update can only remove.
+/// Rejects an update that adds a scheduling gate. An update may only remove gates.
 pub(super) fn reject_added_gates(
     errors: &mut Errors,
     new: &PodSpec,
@@ -30,8 +31,11 @@ pub(super) fn reject_added_gates(
     }
 }
 
-/// Checks the node selection of a gated pod, and restores it in `reverted`, which the
-/// caller compares with `old`.
+/// Checks that an update only narrows the node selector and the node affinity of a pod with
+/// scheduling gates.
+///
+/// `reverted` is a copy of the new spec. This function resets both fields in that copy to their old
+/// values, so that the caller finds no difference when it compares the copy with `old`.
 pub(super) fn validate_and_revert_node_selection(
     errors: &mut Errors,
     reverted: &mut PodSpec,
@@ -75,8 +79,10 @@ fn required_selector_terms(affinity: Option<&NodeAffinity>) -> &[NodeSelectorTer
         .map_or(&[], |selector| &selector.node_selector_terms)
 }
 
-/// Checks node selector terms. A node has to match one term, so an added term
-/// would widen the choice, while an added requirement narrows it.
+/// Checks that an update of node selector terms allows no additional nodes.
+///
+/// A node needs to match only one term, so an added term would allow more nodes. A requirement that
+/// is added to a term allows fewer nodes.
 fn validate_terms_only_narrow(
     errors: &mut Errors,
     new: &[NodeSelectorTerm],
@@ -99,7 +105,8 @@ fn validate_terms_only_narrow(
 fn only_adds_requirements(new: &NodeSelectorTerm, old: &NodeSelectorTerm) -> bool {
     let starts_with_old =
         |new: &Option<Vec<NodeSelectorRequirement>>, old| list(new).starts_with(list(old));
-    // A term without requirements matches no node, so any would widen it.
+    // An empty term matches no node, so adding a requirement to an empty term would allow more
+    // nodes.
     let matches_nothing =
         list(&old.match_expressions).is_empty() && list(&old.match_fields).is_empty();
     if matches_nothing {

@@ -1,4 +1,5 @@
-//! Pod: containers that run together on one node.
+//! Defaults, validation and table columns of the Pod kind. A pod is a group of containers that run
+//! together on one node.
 
 mod annotations;
 mod columns;
@@ -65,7 +66,7 @@ pub(crate) const ENTRY: Resource = Resource {
     ..Resource::BASE
 };
 
-/// Fields by which pods can be selected.
+/// The fields of a Pod that a field selector can use.
 const SELECTABLE_FIELDS: &[&str] = &[
     "spec.host",
     "spec.hostNetwork",
@@ -76,12 +77,12 @@ const SELECTABLE_FIELDS: &[&str] = &[
     "status.nominatedNodeName",
     "status.phase",
     "status.podIP",
-    // Upstream accepts this one, and its value is always empty.
+    // Kubernetes accepts `status.podIPs` in a field selector, but always treats its value as empty.
     "status.podIPs",
 ];
 
-/// Returns the status of a new Pod, with its QoS class and the condition that its
-/// scheduling gates cause.
+/// Returns the status of a new Pod, including its QoS class. If the pod has scheduling gates, the
+/// status also gets a `PodScheduled` condition that is `False`.
 fn initial_status(pod: Pod) -> Value {
     let mut status = pod.status.unwrap_or_default();
     let Some(spec) = &pod.spec else { return json(&status) };
@@ -106,7 +107,7 @@ fn set_defaults(pod: &mut Pod) {
     }
     let spec = pod.spec.get_or_insert_default();
     defaults::fill_pod_spec(spec);
-    // Upstream reads a negative period as one second.
+    // Kubernetes replaces a negative grace period with one second.
     spec.termination_grace_period_seconds =
         spec.termination_grace_period_seconds.map(|seconds| if seconds < 0 { 1 } else { seconds });
     fill(&mut spec.enable_service_links, true);
@@ -121,7 +122,7 @@ fn set_defaults(pod: &mut Pod) {
     pod_level::set_defaults(spec);
 }
 
-/// Sets missing requests to the limits.
+/// For each resource that has a limit but no request, sets the request to the limit.
 fn default_requests_to_limits(resources: Option<&mut ResourceRequirements>) {
     let Some(resources) = resources else { return };
     let Some(limits) = &resources.limits else { return };
@@ -131,7 +132,8 @@ fn default_requests_to_limits(resources: Option<&mut ResourceRequirements>) {
     }
 }
 
-/// Sets missing host ports to the container ports, for pods on the host network.
+/// Sets each missing `hostPort` to the `containerPort`. This default applies only to pods that use
+/// the host network.
 fn default_host_ports(container: &mut Container) {
     for port in container.ports.iter_mut().flatten() {
         let container_port = port.container_port;
@@ -157,7 +159,7 @@ impl Validate for Pod {
         }
     }
 
-    /// Checks an update of a Pod or of the part that a subresource edits.
+    /// Checks an update of a Pod, or an update through a subresource such as `status` or `resize`.
     fn validate_update(errors: &mut Errors, new: &Self, old: &Self, part: Part) {
         let new_spec = &*or_default(&new.spec);
         let old_spec = &*or_default(&old.spec);
@@ -168,7 +170,9 @@ impl Validate for Pod {
             let old = or_default(&old.status);
             return status::validate(errors, &new, &old, old_spec);
         }
-        // Also without a change: that is how the errors of a stored pod are found and excused.
+        // Check the whole pod even if its spec is unchanged. Validation ratcheting runs an update
+        // without changes to find the errors that the stored pod already has, and then ignores
+        // those errors.
         validate_whole_pod(errors, new, new_spec);
         if new_spec == old_spec {
             return;
@@ -189,19 +193,22 @@ impl Validate for Pod {
                 update::validate_ephemeral_update(errors, new_spec, old_spec)
             }
             Part::Other("resize") => resize::validate(errors, new_spec, old_spec),
-            // A binding sets the node name, which the main resource must not.
+            // The `binding` subresource sets `spec.nodeName`. An ordinary update of the pod may not
+            // change that field.
             Part::Other(_) => {}
             Part::Main => update::validate_spec_update(errors, new_spec, old_spec),
         }
     }
 }
 
-/// Checks a pod, new or changed: the rules of templates, and those that templates may break.
+/// Checks a new or updated pod. This applies the rules for pod templates, and also the rules that
+/// apply only to actual pods.
 fn validate_whole_pod(errors: &mut Errors, pod: &Pod, spec: &PodSpec) {
     annotations::validate(errors, &pod.metadata, spec, &annotations::ANNOTATIONS_PATH);
     spec::validate(errors, spec, &SPEC);
     volume::validate_volumes_of_pod(errors, text(&pod.metadata.name), spec);
-    // Old templates may have a blank image, which is filled in later.
+    // This rule applies only to pods, because old templates may have a blank image that is filled
+    // in later.
     for_each_container(spec, &SPEC, |container, path| {
         let image = text(&container.image);
         if image.trim() != image {
@@ -218,7 +225,8 @@ fn validate_whole_pod(errors: &mut Errors, pod: &Pod, spec: &PodSpec) {
     }
 }
 
-/// Visits the init, regular and ephemeral containers of the specification at `path`.
+/// Calls `visit` with each init, regular and ephemeral container, and with that container's field
+/// path. `path` is the field path of `spec`.
 fn for_each_container(
     spec: &PodSpec,
     path: &Path<'_>,

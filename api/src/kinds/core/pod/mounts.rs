@@ -1,4 +1,4 @@
-//! Volume mounts and block devices of containers.
+//! Validation of a container's volume mounts and block devices.
 
 use std::collections::{BTreeSet, HashSet};
 
@@ -116,7 +116,7 @@ pub(super) fn validate_volume_devices(
     }
 }
 
-/// Checks that the volume of a device supports block mode.
+/// Checks that the volume behind a block device exists, and that its type supports block mode.
 fn validate_device_volume(errors: &mut Errors, pod: &PodContext<'_>, name: &str, path: &Path<'_>) {
     match pod.volume_named(name) {
         None if !name.is_empty() => errors.not_found(path, name),

@@ -1,4 +1,4 @@
-//! Rules that depend on a pod's operating system, and those of Windows options.
+//! Validation of the fields that depend on a pod's operating system, including `windowsOptions`.
 
 use k8s_openapi::api::core::v1::{PodSpec, WindowsSecurityContextOptions};
 use serde_json::Value;
@@ -33,7 +33,7 @@ pub(super) fn validate(errors: &mut Errors, spec: &PodSpec, path: &Path<'_>) {
     }
 }
 
-/// Refuses the fields of a security context that belong to the other system.
+/// Rejects the fields of a security context that the operating system `os` does not support.
 fn reject_fields_of_other_os(
     errors: &mut Errors,
     os: &str,
@@ -52,7 +52,8 @@ fn reject_fields_of_other_os(
     }
 }
 
-/// Checks the Windows options. Either all containers are host processes, or none.
+/// Checks the `windowsOptions` of a pod and of its containers. If one container sets `hostProcess`,
+/// all containers must be host processes.
 fn validate_windows_options(errors: &mut Errors, spec: &PodSpec, path: &Path<'_>) {
     const FIELD: &str = "securityContext.windowsOptions";
     let pod_options =
@@ -114,7 +115,8 @@ fn validate_windows_account(
     }
 }
 
-/// The format `USER` or `DOMAIN\USER`.
+/// Checks that a Windows user name has the format `USER` or `DOMAIN\USER`, and returns the error
+/// messages.
 fn windows_user_name_errors(name: &str) -> Vec<String> {
     let (domain, user) = match name.split_once('\\') {
         Some((domain, user)) => (Some(domain), user),

@@ -1,4 +1,7 @@
-//! Pod-level resources: their defaults, and their agreement with the containers'.
+//! Defaults and validation of pod-level resources.
+//!
+//! Pod-level resources are the requests and limits in `spec.resources`, which apply to the whole
+//! pod. They must be consistent with the resources of the pod's containers.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -15,9 +18,12 @@ pub(super) fn has_pod_level_resources(spec: &PodSpec) -> bool {
     spec.resources.as_ref().is_some_and(|pod| pod.limits.is_some() || pod.requests.is_some())
 }
 
-/// Fills in the requests of a pod with limits: the containers' total, or else the limit.
-/// Huge pages cannot be overcommitted, so their total becomes the limit.
-pub(super) fn default(spec: &mut PodSpec) {
+/// Fills in missing pod-level requests and limits.
+///
+/// If the pod has limits, a missing request defaults to the total request of the containers, or
+/// else to the pod's limit. Huge pages cannot be overcommitted, so the containers' total limit for
+/// huge pages becomes the pod's limit.
+pub(super) fn set_defaults(spec: &mut PodSpec) {
     if !has_pod_level_resources(spec) {
         return;
     }
@@ -39,7 +45,8 @@ pub(super) fn default(spec: &mut PodSpec) {
     }
 }
 
-/// Checks that the containers fit into the pod's resources at `path`.
+/// Checks that the requests and limits of the containers fit within the pod-level resources. `path`
+/// is the field path of `spec.resources`.
 pub(super) fn validate(errors: &mut Errors, spec: &PodSpec, path: &Path<'_>) {
     let Some(pod_resources) = &spec.resources else { return };
     let exceeded_bound = |pod_amounts: &Option<ResourceList>, name: &str, amount: &Quantity| {
@@ -75,7 +82,9 @@ pub(super) fn validate(errors: &mut Errors, spec: &PodSpec, path: &Path<'_>) {
     }
 }
 
-/// The most that the containers need at one time, in the units that they use.
+/// Returns, for each resource, the largest amount that the pod's containers need at the same time.
+/// `pick` selects their requests or their limits. The result is written in the units that the
+/// containers use.
 fn peak_container_usage(
     spec: &PodSpec,
     pick: fn(&ResourceRequirements) -> &Option<ResourceList>,

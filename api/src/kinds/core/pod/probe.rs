@@ -1,4 +1,4 @@
-//! Probes and lifecycle handlers of containers.
+//! Validation of a container's probes and lifecycle handlers.
 
 use k8s_openapi::api::core::v1::{
     ExecAction, GRPCAction, HTTPGetAction, Lifecycle, LifecycleHandler, Probe, SleepAction,
@@ -9,7 +9,7 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use crate::field::{Errors, Path, list, text};
 use crate::validation::names;
 
-/// Purpose of a probe.
+/// What a probe checks: whether the container is alive, is ready or has started.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum ProbeKind {
     Liveness,
@@ -57,7 +57,8 @@ pub(super) fn validate_probe(
     }
 }
 
-/// Checks lifecycle handlers. Each has exactly one action.
+/// Checks the `postStart` and `preStop` handlers of a container. Each handler must have exactly one
+/// action.
 pub(super) fn validate_lifecycle(
     errors: &mut Errors,
     lifecycle: &Lifecycle,
@@ -89,7 +90,7 @@ fn validate_lifecycle_handler(
     actions.validate(errors, grace_seconds, path);
 }
 
-/// Possible actions of a probe or handler, exactly one of which is required.
+/// The actions that a probe or lifecycle handler can specify. Exactly one action must be set.
 struct HandlerActions<'a> {
     exec: Option<&'a ExecAction>,
     http_get: Option<&'a HTTPGetAction>,
@@ -99,7 +100,8 @@ struct HandlerActions<'a> {
 }
 
 impl HandlerActions<'_> {
-    /// Checks the first action and refuses further ones. `grace_seconds` limits a sleep.
+    /// Checks the first action that is set, and rejects any further actions. A `sleep` action may
+    /// not last longer than `grace_seconds`.
     fn validate(&self, errors: &mut Errors, grace_seconds: i64, path: &Path<'_>) {
         let present = [
             ("exec", self.exec.is_some()),
@@ -170,7 +172,7 @@ fn validate_http_get(errors: &mut Errors, action: &HTTPGetAction, path: &Path<'_
     }
 }
 
-/// A port of a container, by number or name.
+/// Checks a container port that is given as a number or as a name.
 fn validate_port_number_or_name(errors: &mut Errors, port: &IntOrString, path: &Path<'_>) {
     match port {
         IntOrString::Int(number) => errors.in_range(path, *number, 1, 65535),

@@ -1,11 +1,13 @@
-//! In-place resize of a Pod.
+//! Validation of an in-place resize, which changes the CPU and memory of a running pod's
+//! containers.
 
 use k8s_openapi::api::core::v1::{Container, PodSpec};
 
 use super::{os, pod_level, resources};
 use crate::field::{Errors, Path, list, or_default};
 
-/// Checks a resize, which changes only the CPU and memory of containers.
+/// Checks an update through the `resize` subresource, which may change only the CPU and memory of
+/// containers.
 pub(super) fn validate(errors: &mut Errors, new: &PodSpec, old: &PodSpec) {
     let path = Path::root("spec");
     let containers_match =
@@ -24,6 +26,8 @@ pub(super) fn validate(errors: &mut Errors, new: &PodSpec, old: &PodSpec) {
         return errors
             .forbidden(&Path::root(""), "pods with pod-level resources cannot be resized");
     }
+    // Revert the allowed changes in a copy of the new spec. Any difference that remains is a
+    // forbidden change.
     let mut reverted = new.clone();
     let new_init = reverted.init_containers.as_deref_mut().unwrap_or_default();
     for (new, old) in new_init.iter_mut().zip(old_init) {
@@ -50,7 +54,8 @@ pub(super) fn validate(errors: &mut Errors, new: &PodSpec, old: &PodSpec) {
     }
 }
 
-/// Whether a resize names the containers of the pod.
+/// Rejects a resize that adds, removes, renames or reorders containers. Returns `true` if `new` and
+/// `old` have the same container names in the same order.
 fn validate_same_container_names(
     errors: &mut Errors,
     new: &[Container],
@@ -74,8 +79,8 @@ fn validate_same_container_names(
     same
 }
 
-/// Refuses to remove requests and limits. They can be changed and added, but not
-/// every runtime can remove a limit.
+/// Rejects a resize that removes a CPU or memory request or limit. A resize may change or add these
+/// values, but not every container runtime can remove a limit.
 fn reject_removed_resources(
     errors: &mut Errors,
     new: &Container,
@@ -96,6 +101,7 @@ fn reject_removed_resources(
     }
 }
 
+/// Resets the CPU and memory requests and limits of `new` to the values in `old`.
 fn revert_cpu_and_memory(new: &mut Container, old: &Container) {
     let Some(resources) = &mut new.resources else {
         new.resources.clone_from(&old.resources);

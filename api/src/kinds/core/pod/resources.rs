@@ -1,5 +1,5 @@
-//! Resource names, quantities, and the requests and limits of containers and
-//! pods.
+//! Validation of resource names and quantities, and of the requests and limits of containers and
+//! pods. This file also computes a pod's QoS class.
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, HashMap, HashSet};
@@ -12,7 +12,7 @@ use crate::messages;
 use crate::quantity::{ParseError, Quantity as Amount};
 use crate::validation::names;
 
-/// Quantities by resource name.
+/// A map from a resource name, such as `cpu`, to a quantity.
 pub(crate) type ResourceList = BTreeMap<String, Quantity>;
 
 fn parse_quantity(quantity: &Quantity) -> Result<Amount, ParseError> {
@@ -28,7 +28,7 @@ pub(crate) fn is_positive(quantity: &Quantity) -> bool {
     parse_quantity(quantity).is_ok_and(|amount| amount > Amount::ZERO)
 }
 
-/// The order of two quantities; `None` when one is malformed.
+/// Compares two quantities by value. Returns `None` if either quantity is malformed.
 pub(crate) fn compare_quantities(left: &Quantity, right: &Quantity) -> Option<Ordering> {
     Some(parse_quantity(left).ok()?.cmp(&parse_quantity(right).ok()?))
 }
@@ -48,8 +48,8 @@ pub(crate) fn validate_non_negative_quantity(
     }
 }
 
-/// Checks the quantity of one resource. It cannot be negative, and countable
-/// resources need whole numbers.
+/// Checks the quantity of the resource `name`. The quantity cannot be negative, and it must be a
+/// whole number if the resource is countable.
 pub(crate) fn validate_resource_quantity(
     errors: &mut Errors,
     name: &str,
@@ -65,7 +65,8 @@ pub(crate) fn validate_resource_quantity(
     }
 }
 
-/// Whether a resource is countable: objects in quotas, and devices.
+/// Whether a resource is counted in whole numbers. This applies to object counts in quotas, and to
+/// extended resources such as devices.
 fn is_integer_resource(name: &str) -> bool {
     is_extended_resource(name)
         || matches!(
@@ -82,25 +83,27 @@ fn is_integer_resource(name: &str) -> bool {
         )
 }
 
-/// Whether a device plugin or an administrator defined the resource.
+/// Whether `name` is an extended resource, which a device plugin or an administrator defines.
 fn is_extended_resource(name: &str) -> bool {
     !is_native_resource(name) && !name.starts_with("requests.")
 }
 
-/// Whether Kubernetes defines the resource.
+/// Whether Kubernetes itself defines the resource `name`.
 pub(crate) fn is_native_resource(name: &str) -> bool {
     !name.contains('/') || name.contains("kubernetes.io/")
 }
 
-/// Whether a request may be less than its limit.
+/// Whether the request for the resource `name` may be less than the limit.
 pub(crate) fn allows_overcommit(name: &str) -> bool {
     !is_extended_resource(name) && !is_huge_page(name)
 }
 
-/// Rounds amounts up to thousandths, the precision of every list of resources.
+/// Rounds each quantity up to a multiple of `1m` (one thousandth), which is the precision of
+/// resource lists.
 pub(crate) fn round_up_to_millis<const N: usize>(lists: [&mut Option<ResourceList>; N]) {
     for quantity in lists.into_iter().flatten().flat_map(BTreeMap::values_mut) {
-        // Only these canonical spellings can be finer.
+        // In canonical form, only a quantity that ends in `u` or `n`, or has a negative exponent,
+        // can be more precise than `1m`.
         if (quantity.0.ends_with(['u', 'n']) || quantity.0.contains("e-"))
             && let Ok(amount) = parse_quantity(quantity)
             && amount != Amount::from_millis(amount.millis())
@@ -114,8 +117,8 @@ pub(crate) fn is_huge_page(name: &str) -> bool {
     name.starts_with("hugepages-")
 }
 
-/// Checks a resource name. It is a qualified name, and a standard resource if it
-/// has no domain.
+/// Checks the name of a container's resource. The name must be a qualified name. Without a domain
+/// prefix, it must also be a standard resource such as `cpu`.
 pub(crate) fn validate_container_resource_name(errors: &mut Errors, name: &str, path: &Path<'_>) {
     let messages = names::qualified_name(name);
     let well_formed = messages.is_empty();
@@ -151,7 +154,8 @@ pub(super) fn validate_container_resources(
     for (index, claim) in list(&requirements.claims).iter().enumerate() {
         let path = claims_path.index(index);
         errors.portability(|errors| {
-            // No request means all requests of the claim.
+            // An empty `request` refers to all requests of the claim, so it overlaps with every
+            // other entry for that claim.
             let request = text(&claim.request);
             let seen_requests = seen.entry(&claim.name).or_default();
             errors.optional_format(&path.child("request"), request, names::dns1123_label);
@@ -169,7 +173,7 @@ pub(super) fn validate_container_resources(
     }
 }
 
-/// Checks the requests and limits of a pod as a whole.
+/// Checks the pod-level requests and limits in `spec.resources`.
 pub(super) fn validate_pod_level_resources(
     errors: &mut Errors,
     requirements: &ResourceRequirements,
@@ -208,7 +212,8 @@ fn validate_names_and_quantities(
     }
 }
 
-/// Checks requests against limits.
+/// Checks that each request is consistent with its limit, and that huge pages are used only
+/// together with CPU or memory.
 fn validate_requests_against_limits(
     errors: &mut Errors,
     requirements: &ResourceRequirements,
@@ -244,7 +249,8 @@ fn validate_requests_against_limits(
     }
 }
 
-/// Checks that an amount of huge pages is a multiple of their size.
+/// Checks that a quantity of huge pages is a multiple of the page size. The size is part of the
+/// resource's name, as in `hugepages-2Mi`.
 fn validate_huge_page_multiple(
     errors: &mut Errors,
     name: &str,
@@ -265,16 +271,21 @@ fn validate_huge_page_multiple(
     }
 }
 
-/// Checks the overhead of the pod's sandbox, by the rules of limits.
+/// Checks `overhead`, which lists the resources that the pod's sandbox uses. The same rules apply
+/// as for a container's limits.
 pub(crate) fn validate_pod_overhead(errors: &mut Errors, overhead: &ResourceList, path: &Path<'_>) {
     let limits = ResourceRequirements { limits: Some(overhead.clone()), ..Default::default() };
     validate_names_and_quantities(errors, &limits, path);
     errors.portability(|errors| validate_requests_against_limits(errors, &limits, path));
 }
 
-/// QoS class of a pod: `Guaranteed` when the CPU and memory limits of every
-/// container equal its requests, `BestEffort` when no container has any, else
-/// `Burstable`.
+/// Returns the quality of service (QoS) class of a pod, which depends on CPU and memory:
+///
+/// - `Guaranteed`: Every container has both limits, and its requests equal those limits.
+/// - `BestEffort`: No container has a request or a limit.
+/// - `Burstable`: All other pods.
+///
+/// If the pod has pod-level resources, they are used instead of the containers' resources.
 pub fn qos_class(spec: &PodSpec) -> &'static str {
     const QOS_RESOURCES: [&str; 2] = ["cpu", "memory"];
     let containers = spec.containers.iter().chain(list(&spec.init_containers));

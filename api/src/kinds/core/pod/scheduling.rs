@@ -1,4 +1,5 @@
-//! Node selection: affinity, tolerations and topology spread.
+//! Validation of the pod fields that influence scheduling: affinity, tolerations and topology
+//! spread constraints.
 
 use std::collections::{HashMap, HashSet};
 
@@ -58,7 +59,7 @@ fn validate_weight(errors: &mut Errors, weight: i32, path: &Path<'_>) {
     }
 }
 
-/// Checks a node selector. At least one term is required.
+/// Checks a node selector, which must have at least one term.
 pub(crate) fn validate_node_selector(
     errors: &mut Errors,
     selector: &NodeSelector,
@@ -71,7 +72,8 @@ pub(crate) fn validate_node_selector(
     for (index, term) in selector.node_selector_terms.iter().enumerate() {
         let path = path.index(index);
         validate_node_selector_term(errors, term, &path);
-        // Preferred terms may have any values.
+        // Only required terms must contain valid label values. Preferred terms may contain any
+        // values, so this check is not shared with them.
         let path = path.child("matchExpressions");
         for (index, requirement) in list(&term.match_expressions).iter().enumerate() {
             for (value_index, value) in list(&requirement.values).iter().enumerate() {
@@ -117,7 +119,8 @@ fn validate_node_label_requirement(
     meta::label_key(errors, &requirement.key, &path.child("key"));
 }
 
-/// Checks a requirement on a node field. Only `metadata.name` is supported.
+/// Checks one entry of `matchFields`, which selects nodes by a field. Only the field
+/// `metadata.name` is supported.
 fn validate_node_field_requirement(
     errors: &mut Errors,
     requirement: &NodeSelectorRequirement,
@@ -227,8 +230,8 @@ fn validate_toleration(errors: &mut Errors, toleration: &Toleration, path: &Path
     }
 }
 
-/// Checks topology spread constraints. Each pair of topology key and action may
-/// occur once.
+/// Checks topology spread constraints. No two constraints may have both the same `topologyKey` and
+/// the same `whenUnsatisfiable`.
 pub(super) fn validate_topology_spread(
     errors: &mut Errors,
     constraints: &[TopologySpreadConstraint],
@@ -269,8 +272,10 @@ pub(super) fn validate_topology_spread(
     }
 }
 
-/// Checks `matchLabelKeys` and `mismatchLabelKeys`. A pod's selector has gained one
-/// expression for each of them, so only a second use of a key is a conflict.
+/// Checks `matchLabelKeys` and `mismatchLabelKeys`.
+///
+/// Before validation, one expression for each of these keys is added to a pod's label selector. So
+/// a key conflicts with the selector only if the selector uses the key more than once.
 fn validate_match_label_keys(
     errors: &mut Errors,
     match_keys: &[String],

@@ -1,4 +1,4 @@
-//! Security contexts of pods and containers.
+//! Validation of the security contexts of pods and containers.
 
 use std::collections::HashSet;
 
@@ -58,7 +58,8 @@ pub(super) fn validate_pod_security_context(errors: &mut Errors, spec: &PodSpec,
     validate_sysctls(errors, spec, list(&context.sysctls), &path.child("sysctls"));
 }
 
-/// Checks the fields of containers that need a user namespace, or cannot have one.
+/// Checks the container fields that depend on `hostUsers`. `procMount: Unmasked` requires a user
+/// namespace, and `volumeDevices` cannot be used with a user namespace.
 pub(super) fn validate_user_namespace(errors: &mut Errors, spec: &PodSpec, path: &Path<'_>) {
     let has_user_namespace = spec.host_users == Some(false);
     for_each_container(spec, path, |container, path| {
@@ -171,7 +172,8 @@ pub(super) fn validate_container_security_context(
     if context.allow_privilege_escalation != Some(false) {
         return;
     }
-    // Both of these bring the escalation back.
+    // Both `privileged` and `CAP_SYS_ADMIN` allow privilege escalation, so they contradict
+    // `allowPrivilegeEscalation: false`.
     if context.privileged == Some(true) {
         let detail = "cannot set `allowPrivilegeEscalation` to false and `privileged` to true";
         errors.invalid(path, json(context), detail);
@@ -237,7 +239,8 @@ fn validate_app_armor_profile(
     }
 }
 
-/// Refuses a path that could leave the directory it is joined to.
+/// Rejects a file path that is absolute or contains `..`, because such a path could point outside
+/// its base directory.
 pub(crate) fn validate_relative_path(errors: &mut Errors, value: &str, path: &Path<'_>) {
     if value.starts_with('/') {
         errors.invalid(path, value, "must be a relative path");
@@ -245,7 +248,7 @@ pub(crate) fn validate_relative_path(errors: &mut Errors, value: &str, path: &Pa
     reject_parent_dir_components(errors, value, path);
 }
 
-/// Refuses `..` as an element of a path.
+/// Rejects a file path that has `..` as one of its components.
 pub(crate) fn reject_parent_dir_components(errors: &mut Errors, value: &str, path: &Path<'_>) {
     if value.split('/').any(|element| element == "..") {
         errors.invalid(path, value, "must not contain '..'");

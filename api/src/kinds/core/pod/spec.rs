@@ -1,4 +1,4 @@
-//! Pod specifications, in pods and in pod templates.
+//! Validation of a pod's spec. The same rules apply to the spec in a pod template.
 
 use std::collections::HashSet;
 
@@ -15,7 +15,8 @@ const INT32_MAX: i64 = i32::MAX as i64;
 
 /// Checks the pod template of a workload.
 pub(crate) fn validate_template(errors: &mut Errors, template: &PodTemplateSpec, path: &Path<'_>) {
-    // Upstream leaves `metadata` out of these paths.
+    // Kubernetes omits `metadata` from the field paths of these errors, for example
+    // `template.labels`.
     meta::template_meta(errors, template.metadata.as_ref(), path);
     let annotations_path = path.child("annotations");
     let path = path.child("spec");
@@ -32,7 +33,7 @@ pub(crate) fn validate_template(errors: &mut Errors, template: &PodTemplateSpec,
     }
 }
 
-/// Checks a pod specification.
+/// Checks the spec of a pod or of a pod template.
 pub(super) fn validate(errors: &mut Errors, spec: &PodSpec, path: &Path<'_>) {
     volume::validate_volumes(errors, list(&spec.volumes), &path.child("volumes"));
     container::validate_containers(errors, spec, &path.child("containers"));
@@ -95,7 +96,8 @@ fn validate_scheduling_fields(errors: &mut Errors, spec: &PodSpec, path: &Path<'
     }
 }
 
-/// Checks the names of other objects, and the host name and subdomain.
+/// Checks the fields of a pod spec that refer to other objects by name. Also checks the pod's
+/// hostname and subdomain.
 fn validate_names_and_hostname(errors: &mut Errors, spec: &PodSpec, path: &Path<'_>) {
     for (field, name) in [
         ("serviceAccountName", &spec.service_account_name),
@@ -112,7 +114,9 @@ fn validate_names_and_hostname(errors: &mut Errors, spec: &PodSpec, path: &Path<
         let path = path.child("hostnameOverride");
         errors.max_bytes(&path, name.len(), 64);
         errors.format(&path, name, names::dns1123_subdomain);
-        // The machine's own name, or a longer one of the pod's: there can be only one.
+        // These two fields also determine the hostname, so they conflict with `hostnameOverride`.
+        // `setHostnameAsFQDN` uses the pod's fully qualified name, and `hostNetwork` uses the
+        // node's hostname.
         for (field, is_set) in [
             ("setHostnameAsFQDN", spec.set_hostname_as_fqdn == Some(true)),
             ("hostNetwork", spec.host_network == Some(true)),
@@ -124,7 +128,7 @@ fn validate_names_and_hostname(errors: &mut Errors, spec: &PodSpec, path: &Path<
     }
 }
 
-/// Checks the DNS configuration against the limits of resolvers.
+/// Checks a pod's `dnsConfig`, which must stay within the limits of DNS resolvers.
 fn validate_dns_config(errors: &mut Errors, spec: &PodSpec, path: &Path<'_>) {
     let is_policy_none = spec.dns_policy.as_deref() == Some("None");
     let Some(config) = &spec.dns_config else {
@@ -173,7 +177,8 @@ fn validate_search_domains(errors: &mut Errors, config: &PodDNSConfig, path: &Pa
         errors.invalid(path, json(searches), detail);
     }
     for (index, search) in searches.iter().enumerate() {
-        // A lone dot is the root; underscores occur in service domains.
+        // Two exceptions to the subdomain format are allowed. A single dot means the root domain,
+        // and service domains may contain underscores.
         let name = search.strip_suffix('.').unwrap_or(search).replace('_', "a");
         if search != "." {
             errors.invalid_each(&path.index(index), search, names::dns1123_subdomain(&name));

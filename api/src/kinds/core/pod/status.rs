@@ -1,4 +1,5 @@
-//! Status of a Pod: defaults, the fields that an update keeps, and validation.
+//! Defaults and validation of a Pod's status. This file also preserves some status fields that an
+//! update omits.
 
 use std::collections::{HashMap, HashSet};
 
@@ -10,8 +11,9 @@ use crate::field::{Errors, Path, STATUS, json, list, text};
 use crate::untyped::{Place as _, items};
 use crate::validation::names;
 
-/// Makes `podIP` the first of `podIPs`. If they disagree, the older field wins.
-pub(super) fn default(status: &mut PodStatus) {
+/// Makes `podIP` equal to the first entry of `podIPs`. If the two fields disagree, `podIP` replaces
+/// the list, because `podIP` is the older field.
+pub(super) fn set_defaults(status: &mut PodStatus) {
     let first = list(&status.pod_ips).first().map(|first| first.ip.as_str());
     match text(&status.pod_ip) {
         "" => status.pod_ip = first.map(str::to_owned),
@@ -20,7 +22,8 @@ pub(super) fn default(status: &mut PodStatus) {
     }
 }
 
-/// Keeps the QoS class and observed generations if an update leaves them out.
+/// Prepares an update of a Pod's status. If the update omits the QoS class or an
+/// `observedGeneration`, the stored value is kept. Fields of disabled features are dropped.
 pub(crate) fn prepare_status_update(new: &mut Value, old: &Value) {
     let keep_if_missing = |new: &mut Value, old: &Value, field: &str| {
         if let (None, Some(value)) = (new.get(field), old.get(field)) {
@@ -38,7 +41,8 @@ pub(crate) fn prepare_status_update(new: &mut Value, old: &Value) {
             keep_if_missing(condition, old, "observedGeneration");
         }
     }
-    // These belong to features that are off upstream, and no component reads them.
+    // Drop the fields of features that Kubernetes disables by default. No component of Skiff reads
+    // these fields.
     for field in ["extendedResourceClaimStatus", "allocatedResources", "resources"] {
         if let (Some(new), None) = (new.as_object_mut(), old.get(field)) {
             new.remove(field);
@@ -151,8 +155,10 @@ fn validate_resource_claim_statuses(errors: &mut Errors, status: &PodStatus, spe
     }
 }
 
-/// Checks the users of containers. Upstream ends the range at 2^31, but an image may name
-/// any id of Linux, and its pod still needs a status.
+/// Checks the user and group IDs in container statuses.
+///
+/// Kubernetes accepts only IDs below 2^31. Skiff accepts every Linux ID, because an image may
+/// specify a larger ID, and the status of such a pod must still be stored.
 fn validate_container_users(
     errors: &mut Errors,
     statuses: &[ContainerStatus],
@@ -175,7 +181,8 @@ fn validate_container_users(
     }
 }
 
-/// Refuses to restart containers that have terminated for good.
+/// Rejects a status update in which a terminated container is no longer terminated, unless the
+/// container's restart policy or restart rules allow a restart.
 fn reject_forbidden_restarts(
     errors: &mut Errors,
     new: &[ContainerStatus],

@@ -1,5 +1,8 @@
-//! Updates of a Pod: images, tolerations, deadlines and ephemeral containers. All other
-//! fields are immutable, except through [`super::resize`].
+//! Validation of updates to a Pod's spec.
+//!
+//! An update may change images, tolerations, deadlines and ephemeral containers. It may also remove
+//! scheduling gates, and narrow the node selection while gates remain. All other fields are
+//! immutable, except through [`super::resize`].
 
 use std::collections::{HashMap, HashSet};
 
@@ -10,13 +13,14 @@ use super::gated;
 use crate::field::{Errors, Path, json, list};
 use crate::untyped::{Place as _, items};
 
-/// Error message for changes of immutable fields.
+/// The error message for an update that changes an immutable field of a pod.
 const IMMUTABLE_FIELDS_MESSAGE: &str = "pod updates may not change fields other than \
     `spec.containers[*].image`,`spec.initContainers[*].image`,`spec.activeDeadlineSeconds`,\
     `spec.tolerations` (only additions to existing tolerations),\
     `spec.terminationGracePeriodSeconds` (allow it to be set to 1 if it was previously negative)";
 
-pub(super) fn main(errors: &mut Errors, new_spec: &PodSpec, old_spec: &PodSpec) {
+/// Checks an ordinary update of a pod's spec, which does not go through a subresource.
+pub(super) fn validate_spec_update(errors: &mut Errors, new_spec: &PodSpec, old_spec: &PodSpec) {
     let path = Path::root("spec");
     let errors_before = errors.len();
     for (field, new, old) in [
@@ -42,7 +46,8 @@ pub(super) fn main(errors: &mut Errors, new_spec: &PodSpec, old_spec: &PodSpec) 
     );
     gated::reject_added_gates(errors, new_spec, old_spec, &path);
 
-    // What may change is set back; then nothing must differ.
+    // Revert the allowed changes in a copy of the new spec. Any difference that remains is a
+    // forbidden change.
     let mut reverted = new_spec.clone();
     revert_images(&mut reverted.containers, &old_spec.containers);
     revert_images(
@@ -74,7 +79,8 @@ fn revert_images(new: &mut [Container], old: &[Container]) {
     }
 }
 
-/// Checks `activeDeadlineSeconds`, which can be set or shortened.
+/// Checks an update of `activeDeadlineSeconds`. The deadline can be added or shortened, but not
+/// extended or removed.
 fn validate_deadline_update(errors: &mut Errors, new: &PodSpec, old: &PodSpec, path: &Path<'_>) {
     match (new.active_deadline_seconds, old.active_deadline_seconds) {
         (Some(new), Some(old)) if old < new => {
@@ -104,7 +110,8 @@ fn validate_tolerations_only_added(
     }
 }
 
-/// Fields in which two specifications differ, each with both values.
+/// Returns a diff of the top-level fields in which two pod specs differ. A line with `-` shows the
+/// old value, and a line with `+` shows the new value.
 fn format_spec_diff(new: &PodSpec, old: &PodSpec) -> String {
     let new = json(new);
     let old = json(old);
@@ -125,7 +132,8 @@ fn format_spec_diff(new: &PodSpec, old: &PodSpec) -> String {
     lines.join("\n")
 }
 
-/// Checks ephemeral containers. They can be added, but not changed or removed.
+/// Checks an update of a pod's ephemeral containers. An update can add containers, but cannot
+/// change or remove existing containers.
 pub(super) fn validate_ephemeral_update(errors: &mut Errors, new: &PodSpec, old: &PodSpec) {
     let root = Path::root("spec");
 
@@ -146,8 +154,8 @@ pub(super) fn validate_ephemeral_update(errors: &mut Errors, new: &PodSpec, old:
     }
 }
 
-/// Ignores a `stopSignal` that an update adds. Upstream drops the field, so the same
-/// update is no change there.
+/// Removes each `stopSignal` that an update adds to a container. Kubernetes drops this field, so
+/// adding it must not count as a change of the pod.
 pub(crate) fn ignore_new_stop_signals(new: &mut Value, old: &Value) {
     let mut ignored = false;
     for field in ["containers", "initContainers"] {
@@ -160,6 +168,7 @@ pub(crate) fn ignore_new_stop_signals(new: &mut Value, old: &Value) {
             }
         }
     }
+    // If the stop signals were the only change of the spec, keep the old generation.
     if ignored && new["spec"] == old["spec"] {
         new.put(&["metadata", "generation"], old["metadata"]["generation"].clone());
     }

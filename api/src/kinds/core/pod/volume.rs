@@ -1,5 +1,5 @@
-//! Volumes of a pod: unique names, one source each, and the rules of the
-//! sources.
+//! Validation of a pod's volumes. Each volume needs a unique name and exactly one source, and each
+//! type of source has its own rules.
 
 use std::collections::HashSet;
 
@@ -39,7 +39,7 @@ pub(super) fn validate_volumes(errors: &mut Errors, volumes: &[Volume], path: &P
     }
 }
 
-/// Checks the rules that need a pod, which templates may break.
+/// Checks the volume rules that apply only to actual pods, and not to pod templates.
 pub(super) fn validate_volumes_of_pod(errors: &mut Errors, pod_name: &str, spec: &PodSpec) {
     let volumes = list(&spec.volumes);
     let path = Path::root("spec.volumes");
@@ -86,7 +86,8 @@ pub(super) fn validate_volumes_of_pod(errors: &mut Errors, pod_name: &str, spec:
     }
 }
 
-/// The field of the volume's source, if it has exactly one.
+/// Returns the field name of the volume's source, such as `emptyDir`. If the volume does not have
+/// exactly one source, reports an error and returns `None`.
 fn validate_volume_has_one_source(
     errors: &mut Errors,
     volume: &Volume,
@@ -131,7 +132,8 @@ fn validate_volume_has_one_source(
     )
 }
 
-/// Returns the only one of the fields with a source, or reports that there are none or more.
+/// Returns the only item of `fields`, which lists the source fields that a volume sets. If there is
+/// no item or more than one, reports an error and returns `None`.
 pub(crate) fn require_single_source<'a>(
     errors: &mut Errors,
     mut fields: impl Iterator<Item = &'a str>,
@@ -148,7 +150,8 @@ pub(crate) fn require_single_source<'a>(
     only
 }
 
-/// Checks the sources that the agent mounts.
+/// Checks the types of volume source that the agent mounts, such as `emptyDir`, `secret` and
+/// `configMap`.
 fn validate_mountable_sources(errors: &mut Errors, volume: &Volume, path: &Path<'_>) {
     if let Some(limit) = volume.empty_dir.as_ref().and_then(|source| source.size_limit.as_ref())
         && resources::is_negative(limit)
@@ -174,7 +177,8 @@ fn validate_mountable_sources(errors: &mut Errors, volume: &Volume, path: &Path<
     if let Some(source) = &volume.downward_api {
         let path = path.child("downwardAPI");
         validate_file_mode(errors, source.default_mode, &path.child("defaultMode"));
-        // Upstream names the source, not the item, in these.
+        // Kubernetes reports these errors at the field path of `downwardAPI`, without the item's
+        // index.
         for file in list(&source.items) {
             validate_downward_api_file(errors, file, &path);
         }
@@ -245,7 +249,7 @@ pub(crate) fn validate_host_path(
     errors.one_of(&path.child("type"), source.type_.as_deref(), &kinds);
 }
 
-/// Checks an NFS export.
+/// Checks the server and the exported path of an NFS volume.
 pub(crate) fn validate_nfs_source(
     errors: &mut Errors,
     server: &str,
@@ -286,8 +290,8 @@ fn validate_key_to_path_items(errors: &mut Errors, items: &[KeyToPath], path: &P
     }
 }
 
-/// Checks the path of a file in a volume. `..` is reserved for atomic updates of
-/// the volume.
+/// Checks the relative path of a file in a volume. The path may not start with `..`, because such
+/// names are reserved for atomic updates of the volume's files.
 fn validate_file_path(errors: &mut Errors, value: &str, path: &Path<'_>) {
     errors.non_empty(value, path);
     validate_relative_path(errors, value, path);
@@ -351,7 +355,8 @@ fn validate_projected_sources(errors: &mut Errors, sources: &[VolumeProjection],
             validate_token_expiration(errors, token.expiration_seconds, &path);
             validate_file_path(errors, &token.path, &path.child("path"));
         }
-        // Upstream drops `clusterTrustBundle` and `podCertificate` unchecked, and the agent skips them.
+        // `clusterTrustBundle` and `podCertificate` are not checked or counted. Kubernetes drops
+        // these sources without checking them, and the agent skips them.
         if source_count > 1 {
             errors.forbidden(&path, "may not specify more than 1 volume type per source");
         }
@@ -364,7 +369,8 @@ fn validate_projected_sources(errors: &mut Errors, sources: &[VolumeProjection],
     }
 }
 
-/// Checks `expirationSeconds` of the request for a token at `path`.
+/// Checks that the `expirationSeconds` of a requested ServiceAccount token is between 10 minutes
+/// and 2^32 seconds. `path` is the field path of the request.
 pub(crate) fn validate_token_expiration(
     errors: &mut Errors,
     seconds: Option<i64>,

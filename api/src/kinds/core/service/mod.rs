@@ -1,4 +1,5 @@
-//! Service: a stable address for a set of pods.
+//! Defaults, validation and table columns of the Service kind, which gives a set of pods a stable
+//! address.
 
 mod spec;
 #[cfg(test)]
@@ -42,7 +43,7 @@ pub(crate) const ENTRY: Resource = Resource {
     ..Resource::BASE
 };
 
-/// Default time-out of session affinity: three hours.
+/// The default timeout of `ClientIP` session affinity, which is three hours.
 const DEFAULT_AFFINITY_TIMEOUT_SECONDS: i32 = 10_800;
 
 fn set_defaults(service: &mut Service) {
@@ -102,10 +103,10 @@ fn default_session_affinity(spec: &mut ServiceSpec) {
     }
 }
 
-/// Fills in the IP family policy, and `clusterIPs` from `clusterIP`. The families
-/// depend on the cluster, so the API server fills them in with the addresses.
+/// Fills in `ipFamilyPolicy`, and copies `clusterIP` into an empty `clusterIPs`. The IP families
+/// depend on the cluster, so the API server sets `ipFamilies` when it allocates the addresses.
 ///
-/// These are no defaults, because no field manager owns them.
+/// These values are set here and not with the defaults, because no field manager owns them.
 fn prepare(service: &mut Service) {
     let Some(spec) = &mut service.spec else { return };
     if text(&spec.type_) == "ExternalName" {
@@ -123,7 +124,8 @@ fn prepare(service: &mut Service) {
     fill(&mut spec.ip_family_policy, policy.to_owned());
 }
 
-/// As [`prepare`]. A Service that stops being a load balancer also loses those addresses.
+/// Prepares an updated Service as [`prepare`] prepares a new Service. If the type is not
+/// `LoadBalancer`, also removes the load balancer's addresses from the status.
 pub(crate) fn prepare_update(service: &mut Service) {
     prepare(service);
     if text(&or_default(&service.spec).type_) != "LoadBalancer" {
@@ -141,8 +143,8 @@ impl Validate for Service {
         validate_legacy_annotations(errors, service);
     }
 
-    /// Checks an update of a Service. Its address is immutable, except when the type
-    /// changes from or to `ExternalName`, which has no address.
+    /// Checks an update of a Service. The cluster IP is immutable, unless the type changes from or
+    /// to `ExternalName`, which has no cluster IP.
     fn validate_update(errors: &mut Errors, new: &Self, old: &Self, part: Part) {
         if part == Part::Status {
             validate_load_balancer_status(errors, new);
@@ -155,7 +157,8 @@ impl Validate for Service {
             let new_ip = text(&new.cluster_ip);
             let old_ip = text(&old.cluster_ip);
             if !old_ip.is_empty() && new_ip != old_ip {
-                // Upstream reports the list first, then the field that mirrors it.
+                // Kubernetes reports the error for `clusterIPs[0]` first, and then for `clusterIP`,
+                // which has the same value.
                 let path = SPEC.child("clusterIPs");
                 errors.invalid(&path.index(0), json(list(&new.cluster_ips)), IMMUTABLE_IP_MESSAGE);
                 errors.invalid(&SPEC.child("clusterIP"), new_ip, IMMUTABLE_IP_MESSAGE);
@@ -198,7 +201,8 @@ fn is_headless(spec: &ServiceSpec) -> bool {
     type_uses_cluster_ip(spec) && text(&spec.cluster_ip) == "None"
 }
 
-/// Checks the annotations that are older forms of other settings.
+/// Checks a Service's legacy annotations for topology-aware routing and for load balancer source
+/// ranges.
 fn validate_legacy_annotations(errors: &mut Errors, service: &Service) {
     const TOPOLOGY_MODE: &str = "service.kubernetes.io/topology-mode";
     const TOPOLOGY_HINTS: &str = "service.kubernetes.io/topology-aware-hints";

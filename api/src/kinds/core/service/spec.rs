@@ -1,4 +1,4 @@
-//! Rules for the specification of a Service.
+//! Validation of a Service's spec.
 
 use std::collections::{BTreeSet, HashSet};
 
@@ -12,7 +12,7 @@ use crate::validation::meta::labels;
 use crate::validation::names;
 
 const SERVICE_TYPES: [&str; 4] = ["ClusterIP", "ExternalName", "LoadBalancer", "NodePort"];
-/// Longest time-out of session affinity: a day.
+/// The longest allowed timeout of session affinity, which is one day.
 const AFFINITY_MAX_SECONDS: i32 = 86_400;
 
 pub(super) fn validate(errors: &mut Errors, spec: &ServiceSpec) {
@@ -54,7 +54,7 @@ fn validate_type_specific_fields(errors: &mut Errors, spec: &ServiceSpec) {
             }
             let name = text(&spec.external_name);
             let path = SPEC.child("externalName");
-            // The dot of an absolute name is fine.
+            // An absolute DNS name ends with a dot, and that is allowed.
             let without_final_dot = name.strip_suffix('.').unwrap_or(name);
             if without_final_dot.is_empty() {
                 errors.required(&path, "");

@@ -1,12 +1,13 @@
-//! Image pull policy that follows from an image reference.
+//! Chooses the default `imagePullPolicy` for an image reference.
 
-/// `Always` for `latest`, named or implied, else `IfNotPresent`.
+/// Returns `Always` if the image's tag is `latest`, and `IfNotPresent` otherwise. An image with
+/// neither a tag nor a digest counts as `latest`.
 pub(super) fn default_pull_policy(reference: &str) -> &'static str {
     if image_tag(reference) == Some("latest") { "Always" } else { "IfNotPresent" }
 }
 
-/// The tag of a reference, `latest` when it has neither tag nor digest. A
-/// colon before the last slash belongs to a registry's port. A malformed name has no tag.
+/// Returns the tag of an image reference, or `latest` if the reference has neither a tag nor a
+/// digest. Returns `None` if the reference has only a digest, or if its name is malformed.
 fn image_tag(reference: &str) -> Option<&str> {
     let (name, digest) = match reference.split_once('@') {
         Some((name, digest)) => (name, Some(digest)),
@@ -29,7 +30,8 @@ fn image_tag(reference: &str) -> Option<&str> {
     }
 }
 
-/// Whether this is a lower-case path after an optional registry.
+/// Whether `name` is a valid image repository: an optional registry host, followed by a lower-case
+/// path.
 fn is_valid_repository(name: &str) -> bool {
     let is_lower_alphanumeric = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit();
     let is_separator =

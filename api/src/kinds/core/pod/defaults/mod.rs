@@ -1,9 +1,9 @@
-//! Defaults of pod specifications.
+//! Default values for the spec of a pod or pod template.
 //!
-//! Templates get the defaults of a `PodSpec` only. The defaults of a Pod
-//! itself (requests from limits, host ports, service links) appear when a pod
-//! is created from the template; in the template they would change the output
-//! of `kubectl diff` for unchanged objects.
+//! A template gets only the defaults of a `PodSpec`. A Pod has additional defaults: requests that
+//! are copied from limits, host ports and service links. These are set when a pod is created from
+//! the template. If they were set in the template, `kubectl diff` would show differences for
+//! unchanged objects.
 
 mod image;
 pub(crate) mod volume;
@@ -18,13 +18,13 @@ use super::resources::round_up_to_millis;
 use crate::field::{fill, fill_nonzero, fill_text};
 use crate::shape::equal;
 
-/// Fills in the pod template of a workload.
+/// Fills in the defaults of a workload's pod template.
 pub(crate) fn fill_pod_template(template: &mut PodTemplateSpec) {
     fill_pod_spec(template.spec.get_or_insert_default());
 }
 
-/// Whether two templates describe the same pods. One may be stored without a default
-/// that the other has, which is no reason for a rollout.
+/// Whether two pod specs are equal after their defaults are filled in. A stored template may lack a
+/// default that a newer template has, and that difference must not start a rollout.
 pub fn same_spec(first: &PodSpec, second: &PodSpec) -> bool {
     let with_defaults = |spec: &PodSpec| {
         let mut spec = spec.clone();
@@ -34,7 +34,7 @@ pub fn same_spec(first: &PodSpec, second: &PodSpec) -> bool {
     first == second || equal(&with_defaults(first), &with_defaults(second))
 }
 
-/// Fills in what pods and pod templates have in common.
+/// Fills in the defaults that apply to both pods and pod templates.
 pub(super) fn fill_pod_spec(spec: &mut PodSpec) {
     fill_text(&mut spec.dns_policy, "ClusterFirst");
     fill_text(&mut spec.restart_policy, "Always");
@@ -57,8 +57,8 @@ pub(super) fn fill_pod_spec(spec: &mut PodSpec) {
     }
 }
 
-/// `serviceAccount` is the old name of `serviceAccountName`; each is readable
-/// under both.
+/// Gives `serviceAccountName` and its deprecated alias `serviceAccount` the same value. If both
+/// fields are set, `serviceAccountName` wins.
 fn sync_service_account_fields(spec: &mut PodSpec) {
     let name = [&spec.service_account_name, &spec.service_account]
         .into_iter()

@@ -1,4 +1,4 @@
-//! Defaults of volumes.
+//! Default values for the volumes of a pod.
 
 use k8s_openapi::api::core::v1::{DownwardAPIVolumeFile, Volume, VolumeProjection};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
@@ -7,11 +7,11 @@ use super::image;
 use crate::field::{fill, fill_text};
 use crate::kinds::core::persistent_volume_claim;
 
-/// Mode 0644, which the API writes in decimal.
+/// The default permissions of the files in a volume. JSON shows this mode in decimal, as 420.
 const DEFAULT_FILE_MODE: i32 = 0o644;
 
-/// Fills in the sources that a pod's volume and a PersistentVolume have in common. A macro,
-/// because the same fields have different types there.
+/// Fills in the defaults of the volume sources that both pods and PersistentVolumes support. This
+/// is a macro because the two kinds use different Rust types for the same fields.
 macro_rules! shared_source_defaults {
     ($volume:ident) => {
         if let Some(source) = &mut $volume.host_path {
@@ -39,9 +39,9 @@ macro_rules! shared_source_defaults {
 }
 pub(crate) use shared_source_defaults;
 
-/// Fills in a volume; one without any source is an `emptyDir`.
+/// Fills in the defaults of a pod's volume. A volume without a source becomes an `emptyDir`.
 pub(super) fn fill_volume_defaults(volume: &mut Volume) {
-    // A volume with nothing but its name equals a default one of that name.
+    // The volume has no source if every field except its name is unset.
     if *volume == (Volume { name: volume.name.clone(), ..Volume::default() }) {
         volume.empty_dir = Some(Default::default());
     }

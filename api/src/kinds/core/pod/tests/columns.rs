@@ -1,4 +1,4 @@
-//! Rows of pods in `kubectl get`.
+//! Tests of the table rows that `kubectl get pods` shows.
 
 use serde_json::json;
 

@@ -1,4 +1,4 @@
-//! Defaults of pods.
+//! Tests of the default values of pods.
 
 use k8s_openapi::api::core::v1::Pod;
 use serde_json::{Value, json};

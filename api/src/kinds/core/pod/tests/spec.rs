@@ -1,4 +1,4 @@
-//! Validation of new pods.
+//! Tests of the validation of new pods.
 
 use k8s_openapi::api::core::v1::Pod;
 use serde_json::json;

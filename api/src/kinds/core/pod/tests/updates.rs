@@ -1,4 +1,4 @@
-//! Validation of pod updates.
+//! Tests of the validation of pod updates.
 
 use serde_json::{Value, json};
 
@@ -11,8 +11,8 @@ fn only_a_few_pod_fields_may_change() {
         Part::Main,
         &[
             ("/spec/containers/0/image", json!("nginx:2"), &[
-                // The default of the pull policy does not follow here, as a
-                // client sends the stored policy along; this one does not.
+                // The new tag changes the default pull policy, which is immutable. A real client
+                // would send the stored policy with the update, but this test does not.
                 "spec: Forbidden: pod updates may not change fields other than `spec.containers[*].image`,`spec.initContainers[*].image`,`spec.activeDeadlineSeconds`,`spec.tolerations` (only additions to existing tolerations),`spec.terminationGracePeriodSeconds` (allow it to be set to 1 if it was previously negative)",
             ]),
             ("/spec/containers/0/image", json!("apache"), &[]),
