@@ -38,7 +38,7 @@ pub struct ClusterSettings {
 impl ClusterSettings {
     /// Reads the settings from their ConfigMap.
     pub fn parse(map: &ConfigMap) -> serde_json::Result<Self> {
-        let missing = || format!("the ConfigMap {NAMESPACE}/{NAME} has no {KEY}");
+        let missing = || format!("the ConfigMap {NAMESPACE}/{NAME} has no key {KEY}");
         let text = map.data.as_ref().and_then(|data| data.get(KEY));
         serde_json::from_str(text.ok_or_else(|| serde::de::Error::custom(missing()))?)
     }

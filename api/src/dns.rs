@@ -46,17 +46,17 @@ pub struct Mistake {
 /// The reason why a line of the DNS settings is invalid.
 #[derive(Debug, PartialEq, thiserror::Error)]
 enum LineError {
-    #[error("{0:?} is no IP address")]
+    #[error("{0:?} is not an IP address")]
     Address(String),
-    #[error("{0:?} is not IP or IP:PORT")]
+    #[error("the name server {0:?} must have the form IP or IP:PORT")]
     Server(String),
-    #[error("{0:?} is no domain name, such as nas.home.example")]
+    #[error("{0:?} is not a valid domain name, such as nas.home.example")]
     Name(String),
-    #[error("expected an address and its names")]
+    #[error("expected an IP address followed by at least one host name")]
     Hosts,
-    #[error("expected a zone and its name servers")]
+    #[error("expected a DNS zone followed by at least one name server")]
     StubZones,
-    #[error("the only keys are hosts and stubZones")]
+    #[error("unknown key; the only keys are hosts and stubZones")]
     UnknownKey,
 }
 
@@ -178,11 +178,19 @@ mod tests {
     #[test]
     fn a_mistake_names_its_line() {
         let cases = [
-            ("hosts", "nas 10.0.0.1", "\"nas\" is no IP address"),
-            ("hosts", "10.0.0.1", "expected an address and its names"),
-            ("hosts", "10.0.0.1 a,b", "\"a,b\" is no domain name, such as nas.home.example"),
-            ("stubZones", "corp ns.corp", "\"ns.corp\" is not IP or IP:PORT"),
-            ("Corefile", "corp:53 {", "the only keys are hosts and stubZones"),
+            ("hosts", "nas 10.0.0.1", "\"nas\" is not an IP address"),
+            ("hosts", "10.0.0.1", "expected an IP address followed by at least one host name"),
+            (
+                "hosts",
+                "10.0.0.1 a,b",
+                "\"a,b\" is not a valid domain name, such as nas.home.example",
+            ),
+            (
+                "stubZones",
+                "corp ns.corp",
+                "the name server \"ns.corp\" must have the form IP or IP:PORT",
+            ),
+            ("Corefile", "corp:53 {", "unknown key; the only keys are hosts and stubZones"),
         ];
         for (key, line, why) in cases {
             let mistake = Settings::read([(key, &*format!("\n{line}"))]).unwrap_err();

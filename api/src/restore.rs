@@ -76,19 +76,20 @@ impl Holders {
         let silent_nodes = Vec::from_iter(self.0.keys().map(String::as_str)).join(" and ");
         match running_pod {
             Some((node, pod)) => format!(
-                "volume {volume} waits for the end of pod {pod} on node {node}, which a restore \
-                 has removed"
+                "volume {volume} cannot be used until pod {pod} on node {node} has stopped; a \
+                 restore has removed this pod"
             ),
             None if silent_nodes.is_empty() => {
                 format!(
-                    "volume {volume} waits after a restore, until the controller volume-holds has \
-                 asked the nodes and removed its annotation {HELD_BY}"
+                    "volume {volume} cannot be used after a restore until the controller \
+                     volume-holds has checked the nodes and removed the volume's annotation \
+                     {HELD_BY}"
                 )
             }
             None => format!(
-                "volume {volume} waits for an answer from node {silent_nodes}, where a pod that a \
-                 restore has removed may still write to it; start Skiff there, or switch the \
-                 machine off and then delete its Node or run \
+                "volume {volume} cannot be used until node {silent_nodes} responds, because a \
+                 pod that a restore has removed may still write to the volume there; start \
+                 Skiff on that node, or switch the machine off and then delete its Node or run \
                  `skiffctl annotate pv {volume} {HELD_BY}-`"
             ),
         }

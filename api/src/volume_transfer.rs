@@ -81,13 +81,14 @@ pub fn blocked(volume: &PersistentVolume) -> Option<String> {
     volume_annotation(volume, TRANSFER)?;
     let name = volume.metadata.name.as_deref().unwrap_or_default();
     let cancel = format!("`skiffctl volume cancel pv/{name}`");
-    let retry_advice = format!("if that was interrupted, repeat the command or run {cancel}");
+    let retry_advice =
+        format!("if the transfer was interrupted, repeat the command or run {cancel}");
     let state = match Transfer::of(volume) {
         Some(Transfer::Move { to, .. }) => format!("is being moved to node {to}; {retry_advice}"),
         Some(Transfer::Import { .. }) => format!("is being imported; {retry_advice}"),
         Some(Transfer::Clone { source }) => format!("is being cloned from {source}"),
         Some(Transfer::Restore) => format!(
-            "waits for its data from a backup; if its node is gone, run \
+            "is waiting for its data from a backup; if the volume's node no longer exists, run \
              `skiffctl volume move pv/{name} --to NODE`"
         ),
         None => format!("has an invalid annotation {TRANSFER}; run {cancel}"),
@@ -131,9 +132,12 @@ impl Report {
     pub fn outcome(answer: &str) -> Result<(), String> {
         match serde_json::from_str(answer.lines().last().unwrap_or_default()) {
             Ok(Self::Done(_)) => Ok(()),
-            Ok(Self::Kept) => Err("the volume has data already".into()),
+            Ok(Self::Kept) => Err("the volume already contains data".into()),
             Ok(Self::Failed(why)) => Err(why),
-            Ok(Self::Progress(_)) | Err(_) => Err("the node's answer broke off".into()),
+            Ok(Self::Progress(_)) | Err(_) => {
+                Err("the node's response ended before it reported the result of the transfer"
+                    .into())
+            }
         }
     }
 }

@@ -138,7 +138,10 @@ impl Recorder {
         if let Err(error) = self.0.try_send((event, Timestamp::now())) {
             let Event { reason, regarding: ObjectReference { namespace, name, .. }, .. } =
                 error.into_inner().0;
-            debug!(reason = &*reason, namespace, name, "event dropped");
+            debug!(
+                reason = &*reason,
+                namespace, name, "the event was dropped because the event queue is full or closed"
+            );
         }
     }
 }

@@ -32,8 +32,9 @@ pub(crate) async fn connect_via_optional_proxy(
             }
             socks.oneshot(server).await.map_err(|error| error.to_string())
         }
-        _ => Err("only http:// and socks5:// are supported".to_owned()),
+        _ => Err("only http:// and socks5:// proxies are supported".to_owned()),
     };
-    let fix = "correct proxy-url or HTTPS_PROXY, or add the server to NO_PROXY";
-    stream.map_err(|why| format!("proxy {url}: {why}; {fix}").into())
+    let fix = "check proxy-url in the kubeconfig or the variable HTTPS_PROXY, or add the server to \
+         NO_PROXY";
+    stream.map_err(|why| format!("cannot connect through proxy {url}: {why}; {fix}").into())
 }

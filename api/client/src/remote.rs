@@ -46,7 +46,7 @@ pub enum RemoteError {
     #[error(transparent)]
     Tls(#[from] rustls::Error),
     /// The token contains characters that are not allowed in an HTTP header.
-    #[error("the token is damaged")]
+    #[error("the token is damaged: it contains characters that are not allowed in an HTTP header")]
     Token(#[from] InvalidHeaderValue),
 }
 
@@ -134,7 +134,8 @@ pub fn connect_through(
 ) -> kube::Result<Client> {
     let proxy = config.proxy_url.as_ref().map(|url| {
         let proxy = Matcher::builder().all(url.to_string()).build().intercept(&config.cluster_url);
-        let why = "proxy-url or HTTPS_PROXY must begin with http:// or socks5://";
+        let why =
+            "the proxy's URL in proxy-url or HTTPS_PROXY must begin with http:// or socks5://";
         proxy.ok_or_else(|| kube::Error::Service(why.into()))
     });
     client_from_config(config, identity, stream_connector(), proxy.transpose()?)

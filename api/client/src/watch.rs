@@ -239,7 +239,7 @@ fn watch_pods(
     let pod_if_valid = |watched_pod| match watched_pod {
         WatchedPod::Valid(pod) => Some(*pod),
         WatchedPod::Invalid(object) => {
-            error!(name = ?object.name(), "an object is not a pod");
+            error!(name = ?object.name(), "skipping an object that cannot be parsed as a pod");
             None
         }
     };
@@ -289,7 +289,7 @@ fn decode_object<K: DeserializeOwned>(object: UntypedObject) -> Option<K> {
 }
 
 fn log_invalid_object(object: &UntypedObject, error: &serde_json::Error) {
-    error!(name = ?object.name(), %error, "an object is not of its type");
+    error!(name = ?object.name(), %error, "skipping an object that cannot be parsed as its kind");
 }
 
 #[cfg(test)]

@@ -46,11 +46,17 @@ pub fn definitions<'a>(names: impl IntoIterator<Item = &'a str>) -> Map<String, 
 }
 
 fn schema_text(name: &str) -> &'static str {
-    SCHEMA_TEXTS.get(name).unwrap_or_else(|| panic!("{name} is missing in api/codec/src/types.rs"))
+    SCHEMA_TEXTS.get(name).unwrap_or_else(|| {
+        panic!(
+            "there is no schema for the type {name}, because the type is missing in \
+             api/codec/src/types.rs"
+        )
+    })
 }
 
 fn parse_schema(name: &str) -> Value {
-    serde_json::from_str(schema_text(name)).expect("the file is generated JSON")
+    serde_json::from_str(schema_text(name))
+        .expect("schemas.txt is generated, so each of its schemas is valid JSON")
 }
 
 fn referenced_type_names<'a>(name: &str) -> impl Iterator<Item = &'a str> + use<'a> {

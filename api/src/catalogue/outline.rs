@@ -82,7 +82,10 @@ impl Outline {
             "Service" => Typed::<Service>::PLAIN.normalize(object),
             "Secret" => Typed::<Secret>::PLAIN.normalize(object),
             "ConfigMap" => Typed::<ConfigMap>::PLAIN.normalize(object),
-            _ => Err(format!("an Ingress refers to no {kind}")),
+            _ => Err(format!(
+                "cannot decode an object of kind {kind}, because an Ingress cannot refer to \
+                 this kind"
+            )),
         }
     }
 

@@ -171,7 +171,9 @@ impl CustomKindBehaviour {
 impl Behaviour for CustomKindBehaviour {
     fn normalize(&self, object: &mut Value) -> Result<Vec<String>, String> {
         let kind = self.kind();
-        let Value::Object(map) = object else { return Err("it is not an object".into()) };
+        let Value::Object(map) = object else {
+            return Err("the custom resource is not a JSON object".into());
+        };
         let mut unknown = embedded::normalize_metadata(map, "")?;
         if !kind.definition.preserves_unknown {
             unknown.extend(prune(object, kind.schema()));
@@ -338,7 +340,7 @@ fn check_version_still_served(kind: &Kind) -> Option<FieldError> {
         field: "apiVersion".to_owned(),
         reason: FieldReason::Invalid,
         value: json!(kind.api_version()),
-        detail: format!("{} no longer defines this version", kind.definition.name),
+        detail: format!("the CRD {} no longer defines this version", kind.definition.name),
     })
 }
 

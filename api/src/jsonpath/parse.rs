@@ -26,7 +26,7 @@ const OPERATORS: [(&str, &[Ordering]); 6] = [
 
 pub(super) fn parse_template(text: &str) -> Result<Vec<TemplatePiece>> {
     match (Parser { rest: text, depth: 0 }).parse_pieces()? {
-        (_, true) => Err("{end} without {range}".into()),
+        (_, true) => Err("the template has an {end} without a matching {range}".into()),
         (pieces, false) => Ok(pieces),
     }
 }
@@ -94,7 +94,7 @@ impl<'a> Parser<'a> {
         let before = self.rest.len();
         let steps = self.parse_path_steps(ends)?;
         match self.rest {
-            "" => Err("unclosed {".into()),
+            "" => Err("the template has an unclosed {".into()),
             rest if rest.len() == before => Err(format!("expected a path before {rest:?}").into()),
             _ => Ok(Operand::Path(steps)),
         }
@@ -195,7 +195,7 @@ impl<'a> Parser<'a> {
 
     fn parse_with_depth_limit<T>(&mut self, parse: fn(&mut Self) -> Result<T>) -> Result<T> {
         if self.depth == MAX_DEPTH {
-            return Err("ranges and filters are nested too deep".into());
+            return Err("the template's ranges and filters are nested too deeply".into());
         }
         self.depth += 1;
         parse(self).inspect(|_| self.depth -= 1)

@@ -83,9 +83,9 @@ struct PatchedDocument<'a> {
 impl PatchedDocument<'_> {
     fn apply_operation(&mut self, operation: &Value) -> Result<(), OperationFailure> {
         let string_field = |field| {
-            operation[field]
-                .as_str()
-                .ok_or_else(|| unprocessable_failure(format!("it has no {field}")))
+            operation[field].as_str().ok_or_else(|| {
+                unprocessable_failure(format!("the operation has no field `{field}`"))
+            })
         };
         let op = string_field("op")?;
         let path = string_field("path")?;
@@ -108,7 +108,7 @@ impl PatchedDocument<'_> {
                 if actual != value {
                     return Err(OperationFailure(
                         PatchError::TestFailed,
-                        "the value differs".into(),
+                        "the value differs from the value that the test operation expects".into(),
                     ));
                 }
             }
@@ -121,7 +121,7 @@ impl PatchedDocument<'_> {
         if self.touched_values > MAX_TOUCHED_VALUES {
             return Err(OperationFailure(
                 PatchError::TooLarge,
-                "the operations move too much".into(),
+                "the operations move too many values for one patch".into(),
             ));
         }
         Ok(())
@@ -178,15 +178,15 @@ impl PatchedDocument<'_> {
     }
 
     fn copy_from_path(&mut self, from: &str) -> Result<Value, OperationFailure> {
-        let room = || MAX_GROWN_BYTES.saturating_sub(size(self.root)).min(MAX_COPIED_BYTES);
-        let room = self.copy_bytes_left.unwrap_or_else(room);
+        let initial_budget =
+            || MAX_GROWN_BYTES.saturating_sub(size(self.root)).min(MAX_COPIED_BYTES);
+        let bytes_left = self.copy_bytes_left.unwrap_or_else(initial_budget);
         let value = self.value_at_path(from)?.clone();
-        self.copy_bytes_left = Some(room.checked_sub(size(&value)).ok_or_else(|| {
-            OperationFailure(
-                PatchError::TooLarge,
-                format!("the copies exceed {MAX_COPIED_BYTES} bytes"),
-            )
-        })?);
+        let Some(bytes_left) = bytes_left.checked_sub(size(&value)) else {
+            let why = format!("the copied values exceed the limit of {MAX_COPIED_BYTES} bytes");
+            return Err(OperationFailure(PatchError::TooLarge, why));
+        };
+        self.copy_bytes_left = Some(bytes_left);
         Ok(value)
     }
 }
@@ -211,7 +211,7 @@ fn find_parent<'a>(
             Value::Array(items) => ParentContainer::List(items),
             _ => {
                 return Err(unprocessable_failure(format!(
-                    "there is no object or list to hold {key:?}"
+                    "there is no object or list that could contain {key:?}"
                 )));
             }
         };
@@ -232,8 +232,9 @@ fn find_parent<'a>(
 /// Parses a path segment as a list index, which must be less than `length`. A negative index counts
 /// from the end.
 fn parse_list_index(key: &str, length: usize) -> Result<usize, OperationFailure> {
-    let index: isize =
-        key.parse().map_err(|_| unprocessable_failure(format!("{key:?} is no index of a list")))?;
+    let index: isize = key
+        .parse()
+        .map_err(|_| unprocessable_failure(format!("{key:?} is not a valid list index")))?;
     let position = usize::try_from(index).ok().or(length.checked_add_signed(index));
     position
         .filter(|position| *position < length)
@@ -246,7 +247,7 @@ fn missing_field_failure(key: &str) -> OperationFailure {
 
 fn check_depth(path: &str, value: &Value) -> Result<(), OperationFailure> {
     if path.matches('/').count() + nesting_depth(value) > MAX_DEPTH {
-        let why = format!("it nests deeper than {MAX_DEPTH} levels");
+        let why = format!("the patched object would be nested deeper than {MAX_DEPTH} levels");
         return Err(OperationFailure(PatchError::TooLarge, why));
     }
     Ok(())

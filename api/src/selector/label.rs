@@ -96,8 +96,9 @@ impl LabelSelector {
     /// Converts a selector in JSON, like [`LabelSelector::from_object`]. It also accepts a plain
     /// map of labels, which older kinds such as Service use.
     pub fn from_value(value: &Value) -> Result<LabelSelector, SelectorError> {
-        let to_selector_error =
-            |err: serde_json::Error| SelectorError(format!("not a label selector: {err}"));
+        let to_selector_error = |err: serde_json::Error| {
+            SelectorError(format!("the value is not a label selector: {err}"))
+        };
         let is_structured_selector = |map: &serde_json::Map<String, Value>| {
             map.keys().all(|key| matches!(key.as_str(), "matchLabels" | "matchExpressions"))
                 && map

@@ -12,7 +12,7 @@ pub(super) fn struct_name(value: &impl Serialize) -> Option<&'static str> {
 struct StructNameProbe;
 
 #[derive(Debug, thiserror::Error)]
-#[error("only the name was asked for")]
+#[error("serialization was stopped on purpose, because only the struct's name is needed")]
 struct CapturedStructName(Option<&'static str>);
 
 impl ser::Error for CapturedStructName {

@@ -43,7 +43,7 @@ const SKIFF_KEYS: &[SkiffKey] = &[
         location: KeyLocation::Label,
         kinds: &["Namespace", "Pod"],
         accepted_values: &[mesh::ENABLED, mesh::DISABLED],
-        effect_of_other_values: "it neither adds pods to the mesh nor takes them out",
+        effect_of_other_values: "the label neither adds pods to the mesh nor removes them from the mesh",
     },
     SkiffKey {
         name: gateway::NODE_LABEL,
@@ -57,28 +57,29 @@ const SKIFF_KEYS: &[SkiffKey] = &[
         location: KeyLocation::Label,
         kinds: &["Node"],
         accepted_values: TRUE_OR_FALSE,
-        effect_of_other_values: "it does not send the pod traffic of this node through the tunnel",
+        effect_of_other_values: "the label does not send the pod traffic of this node through the tunnel",
     },
     SkiffKey {
         name: node::HOLLOW,
         location: KeyLocation::Label,
         kinds: &["Node"],
         accepted_values: &["true"],
-        effect_of_other_values: "the node counts as hollow until you remove the label",
+        effect_of_other_values: "the node counts as a hollow node, which does not really run its pods, until you \
+             remove the label",
     },
     SkiffKey {
         name: "skiff.dev/istio",
         location: KeyLocation::Label,
         kinds: &["CustomResourceDefinition"],
         accepted_values: &["translated"],
-        effect_of_other_values: "the mesh does not obey the objects of this kind",
+        effect_of_other_values: "the mesh ignores the objects of this kind",
     },
     SkiffKey {
         name: gateway::NGINX_DEFAULTS,
         location: KeyLocation::Annotation,
         kinds: &["Namespace"],
         accepted_values: TRUE_OR_FALSE,
-        effect_of_other_values: "it does not turn on the defaults of ingress-nginx",
+        effect_of_other_values: "the annotation does not turn on the defaults of ingress-nginx",
     },
     SkiffKey {
         name: "skiff.dev/service-type",
@@ -99,21 +100,21 @@ const SKIFF_KEYS: &[SkiffKey] = &[
         location: KeyLocation::Annotation,
         kinds: &["PersistentVolumeClaim", "PersistentVolume"],
         accepted_values: TRUE_OR_FALSE,
-        effect_of_other_values: "it does not leave the volume's files out of backups",
+        effect_of_other_values: "the annotation does not exclude the volume's files from backups",
     },
     SkiffKey {
         name: volume::SIZE_ENFORCED,
         location: KeyLocation::Annotation,
         kinds: &["PersistentVolume"],
         accepted_values: &["true", "pending"],
-        effect_of_other_values: "the capacity counts as a limit as long as the annotation exists",
+        effect_of_other_values: "the volume's capacity counts as a size limit as long as the annotation exists",
     },
     SkiffKey {
         name: volume::CREATED,
         location: KeyLocation::Annotation,
         kinds: &["PersistentVolume"],
         accepted_values: &["true"],
-        effect_of_other_values: "the directory counts as created as long as the annotation exists",
+        effect_of_other_values: "the volume's directory counts as already created as long as the annotation exists",
     },
 ];
 
@@ -217,8 +218,10 @@ impl SkiffKey {
         for_each_value_at(object, wrong_place.field_path(), path, &mut |map, map_path| {
             if map.get(name).is_some() {
                 let choices = self.format_accepted_values();
-                let problem =
-                    format!("Skiff ignores this key here; set it in {right_field}, to {choices}");
+                let problem = format!(
+                    "Skiff ignores this key here; set it in {right_field} instead, with the \
+                     value {choices}"
+                );
                 warnings.add_for_field(&format!("{map_path}[{name}]"), &problem);
             }
         });
@@ -317,8 +320,9 @@ mod tests {
         let namespaces = catalogue::find("", "v1", "namespaces").unwrap();
         let plain = json!({"metadata": {}});
         let labelled = json!({"metadata": {"labels": {mesh::LABEL: "true"}}});
-        let expected = "metadata.labels[skiff.dev/mesh]: Skiff does not know the value \"true\", so \
-            it neither adds pods to the mesh nor takes them out; use \"enabled\" or \"disabled\"";
+        let expected = "metadata.labels[skiff.dev/mesh]: Skiff does not know the value \"true\", so the \
+             label neither adds pods to the mesh nor removes them from the mesh; use \
+             \"enabled\" or \"disabled\"";
         assert_eq!(Warnings::about_write(namespaces, &labelled, None), [expected]);
         assert_eq!(Warnings::about_write(namespaces, &labelled, Some(&plain)), [expected]);
 

@@ -246,7 +246,8 @@ impl<'e> TypeChecker<'e> {
 
     fn check_list_literal(&mut self, expr: &Expr<'_>) -> CheckedExpr {
         let ExprKind::List(elements) = &expr.kind else {
-            return self.report_error(expr.offset, "not a list");
+            return self
+                .report_error(expr.offset, "internal error: the expression is not a list literal");
         };
         let mut ty = None;
         let mut cost = Range::exactly(LIST_COST);

@@ -105,7 +105,9 @@ impl<'a> Value<'a> {
             Value::Optional(None) => Json::Null,
             Value::Type(_) | Value::Opaque(_) => {
                 let name = self.type_name();
-                return Err(Fault::new(format!("a value of type {name} has no JSON form")));
+                return Err(Fault::new(format!(
+                    "a value of type {name} cannot be converted to JSON"
+                )));
             }
         })
     }

@@ -103,7 +103,7 @@ impl BalancerState {
     /// if there is no other master, or if the last failover was too recent.
     fn fail_over_from(&mut self, master: SocketAddr) {
         if self.servers.try_move_to_end(master, Instant::now()) {
-            info!(%master, "this master fails, going to another one");
+            info!(%master, "the master is failing, so clients are moved to another master");
             self.close_connections_to(|other| other == master);
         }
     }
@@ -303,11 +303,11 @@ impl LoadBalancer {
             let stream = match timeout(CONNECT_TIMEOUT, connect_with_keepalive(master)).await {
                 Ok(Ok(stream)) => stream,
                 Ok(Err(error)) => {
-                    debug!(%master, %error, "this master does not answer");
+                    debug!(%master, %error, "cannot connect to the master");
                     continue;
                 }
                 Err(_) => {
-                    debug!(%master, "this master does not answer in time");
+                    debug!(%master, "cannot connect to the master before the timeout");
                     continue;
                 }
             };
@@ -316,7 +316,7 @@ impl LoadBalancer {
                 continue;
             }
             if position > 0 {
-                info!(%master, "speaking to another master");
+                info!(%master, "switching to this master because the preferred master failed");
                 let mut state = self.state.lock();
                 state.servers.move_to_front(master);
                 // Close the connections to the unhealthy masters. Otherwise, watches on those
@@ -351,7 +351,7 @@ async fn connect_with_keepalive(master: SocketAddr) -> std::io::Result<TcpStream
 
 /// The error if the load balancer cannot listen on a port of the loopback interface.
 #[derive(Debug, thiserror::Error)]
-#[error("cannot open a port on the loopback")]
+#[error("cannot open a port on the loopback interface for the load balancer")]
 pub struct ListenError(#[from] std::io::Error);
 
 /// The listening port of a load balancer, to which its clients connect.
@@ -380,7 +380,7 @@ impl Frontend {
                     // Accepting fails if the process has too many open files, or if the client has
                     // already disconnected.
                     Err(error) => {
-                        debug!(%error, "cannot accept");
+                        debug!(%error, "the load balancer cannot accept a connection");
                         tokio::time::sleep(Duration::from_millis(100)).await;
                     }
                 },

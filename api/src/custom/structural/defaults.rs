@@ -39,7 +39,8 @@ pub(super) fn check_defaults(
                 field: path.clone(),
                 reason: crate::field::FieldReason::Forbidden,
                 value: Value::Null,
-                detail: "the defaults together are larger than an object may be".to_owned(),
+                detail: "the defaults together are larger than the maximum size of an object"
+                    .to_owned(),
             });
         } else {
             errors.extend(validate::validate_with_budget(work_left, &pruned, None, schema, path));

@@ -491,7 +491,8 @@ mod tests {
             let item = json!({"type": "object", "properties": {"a": schema}});
             schema = json!({"type": "array", "default": vec![json!({}); 10], "items": item});
         }
-        let why = "s.properties[f].default: the defaults together are larger than an object may be";
+        let why = "s.properties[f].default: the defaults together are larger than the maximum size of \
+             an object";
         assert_eq!(error_lines(schema_with_field(schema)), [why]);
     }
 }

@@ -65,7 +65,7 @@ impl<'a> PatternValidator<'a> {
         self.total_states += sized.states();
         self.total_compile_work = self.total_compile_work.saturating_add(sized.setup_work());
         if self.total_states > MAX_STATES || self.total_compile_work > MAX_COMPILE_WORK {
-            return Err("all expressions of the schema together are too large".to_owned());
+            return Err("all regular expressions of the schema together are too large".to_owned());
         }
         Pattern::new(pattern)?;
         self.valid.insert(pattern);

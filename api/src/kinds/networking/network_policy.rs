@@ -64,7 +64,8 @@ fn validate_spec(errors: &mut Errors, spec: &NetworkPolicySpec) {
     let size = count_rules_ports_and_selectors(spec);
     if size > MAX_SIZE {
         let detail = format!(
-            "has {size} rules, ports and selectors, at most {MAX_SIZE} are allowed; use port ranges or fewer rules"
+            "has {size} rules, ports and selectors in total, but at most {MAX_SIZE} are allowed \
+             in one NetworkPolicy; use port ranges or fewer rules"
         );
         return errors.forbidden(&SPEC, detail);
     }

@@ -79,19 +79,17 @@ fn check_items_are_in_order_list(
     key: Option<&str>,
     name: &str,
 ) -> Result<(), PatchError> {
-    let known: HashSet<String> = order.iter().map(|item| item_identity(item, key)).collect();
-    let is_directive = |item: &&Value| item.get(directive::PATCH).is_some();
-    match patched
-        .iter()
-        .filter(|item| !is_directive(item))
-        .find(|item| !known.contains(&item_identity(item, key)))
-    {
-        Some(item) => Err(malformed_patch_error(format!(
-            "the item {} is not in {name}",
-            item_identity(item, key)
-        ))),
-        None => Ok(()),
+    let ordered_ids: HashSet<String> = order.iter().map(|item| item_identity(item, key)).collect();
+    let is_directive = |item: &Value| item.get(directive::PATCH).is_some();
+    for item in patched.iter().filter(|item| !is_directive(item)) {
+        let id = item_identity(item, key);
+        if !ordered_ids.contains(&id) {
+            return Err(malformed_patch_error(format!(
+                "the patch contains the item {id}, but that item is not in {name}"
+            )));
+        }
     }
+    Ok(())
 }
 
 pub(super) fn delete_from_list(
@@ -178,7 +176,8 @@ fn merge_list_by_key(
         *seen += usize::from(contains_a_list(&patch));
         if *seen > MAX_ITEMS_PER_KEY {
             return Err(PatchError::TooLarge(format!(
-                "the patch has more than {MAX_ITEMS_PER_KEY} items with the {key} {id}; join them"
+                "the patch has more than {MAX_ITEMS_PER_KEY} items with the {key} {id}; combine \
+                 them into one item"
             )));
         }
         match (positions.get(&id).and_then(|position| old.get_mut(*position)), patch) {

@@ -137,7 +137,9 @@ fn apply_retain_keys(
     let keys: HashSet<&str> = keys.iter().filter_map(Value::as_str).collect();
     for (key, value) in patch.iter() {
         if !key.starts_with('$') && !value.is_null() && !keys.contains(key.as_str()) {
-            return Err(malformed_patch_error(format!("{key} is patched but not in $retainKeys")));
+            return Err(malformed_patch_error(format!(
+                "the patch sets the field {key}, but that field is not in $retainKeys"
+            )));
         }
     }
     object.retain(|key, _| keys.contains(key.as_str()));

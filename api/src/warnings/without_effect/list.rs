@@ -39,25 +39,25 @@ pub(super) const FIELDS_WITHOUT_EFFECT: &[(&[&str], &[&str], &str)] = &[
     (
         &["volume"],
         &["gitRepo"],
-        "the pod does not start; clone into an emptyDir in an init container",
+        "the pod does not start; use an init container to clone into an emptyDir volume",
     ),
     (
         &["volume"],
         &["projected.sources[].clusterTrustBundle", "projected.sources[].podCertificate"],
-        "the pod gets no such file; project a ConfigMap or a Secret",
+        "the pod gets no file from this source; project a ConfigMap or a Secret instead",
     ),
     (
         &["Pod"],
         &["spec.hostUsers: false"],
         "Docker has no user namespaces for single pods, so the pod does not start",
     ),
-    (&["Pod"], &["spec.os.name: windows"], "nodes run Linux and refuse the pod"),
+    (&["Pod"], &["spec.os.name: windows"], "all nodes run Linux, so they reject the pod"),
     (
         &["Pod"],
         &["spec.resourceClaims"],
         "the pod gets no devices; request GPUs in resources.limits",
     ),
-    (&["Pod"], &["spec.workloadRef"], "pods are scheduled one by one"),
+    (&["Pod"], &["spec.workloadRef"], "pods are scheduled one by one, not as a group"),
     (
         &["Pod"],
         &["spec.securityContext.seLinuxChangePolicy", "spec.securityContext.windowsOptions"],
@@ -69,7 +69,7 @@ pub(super) const FIELDS_WITHOUT_EFFECT: &[(&[&str], &[&str], &str)] = &[
             "metadata.annotations[kubernetes.io/ingress-bandwidth]",
             "metadata.annotations[kubernetes.io/egress-bandwidth]",
         ],
-        "traffic is not limited",
+        "the pod's bandwidth is not limited",
     ),
     (
         &["Pod"],
@@ -81,21 +81,25 @@ pub(super) const FIELDS_WITHOUT_EFFECT: &[(&[&str], &[&str], &str)] = &[
     (
         &["container"],
         &["lifecycle.postStart.tcpSocket", "lifecycle.preStop.tcpSocket"],
-        "hooks need exec, httpGet or sleep",
+        "lifecycle hooks work only with exec, httpGet or sleep",
     ),
     (
         &["PersistentVolume spec"],
         &["persistentVolumeReclaimPolicy: Recycle"],
-        "a released volume fails and keeps its files; use Retain",
+        "a released volume gets the phase Failed and keeps its files; use Retain",
     ),
-    (&["StorageClass of local volumes"], &["mountOptions"], "directories are mounted as they are"),
+    (
+        &["StorageClass of local volumes"],
+        &["mountOptions"],
+        "the volume's directory is mounted without these options",
+    ),
     (
         &["ResourceQuota"],
         &[
             "spec.scopes[]: VolumeAttributesClass",
             "spec.scopeSelector.matchExpressions[].scopeName: VolumeAttributesClass",
         ],
-        "the quota selects nothing",
+        "a quota with this scope applies to no objects",
     ),
     (
         &["ServiceAccount"],
@@ -105,9 +109,13 @@ pub(super) const FIELDS_WITHOUT_EFFECT: &[(&[&str], &[&str], &str)] = &[
     (
         &["Deployment"],
         &["metadata.annotations[deprecated.deployment.rollback.to]"],
-        "the template stays; use kubectl rollout undo",
+        "the Deployment is not rolled back; use kubectl rollout undo",
     ),
-    (&["Node"], &["spec.configSource", "spec.externalID"], "agents take their settings from flags"),
+    (
+        &["Node"],
+        &["spec.configSource", "spec.externalID"],
+        "agents take their settings from command-line flags",
+    ),
     (&["EndpointSlice"], &["addressType: FQDN"], "Services forward only to IP addresses"),
     (
         &["Ingress"],
@@ -122,12 +130,13 @@ pub(super) const FIELDS_WITHOUT_EFFECT: &[(&[&str], &[&str], &str)] = &[
     (
         &["TLSRoute", "UDPRoute"],
         &["spec.parentRefs[].kind: Service"],
-        "Skiff's mesh takes only HTTPRoutes, GRPCRoutes and TCPRoutes; name a Gateway",
+        "Skiff's mesh supports only HTTPRoutes, GRPCRoutes and TCPRoutes; use a Gateway as the \
+         parent",
     ),
     (
         &["Gateway", "ListenerSet"],
         &["spec.listeners[].tls.options[*]"],
-        "the only TLS options are those of the ingress CA",
+        "Skiff's gateway supports only the TLS options for the ingress CA",
     ),
     (&["BackendTLSPolicy"], &["spec.options[*]"], "Skiff's gateway has no TLS options"),
 ];
