@@ -24,13 +24,13 @@ use tracing::{info, warn};
 use crate::framework::error::{is_already_exists, is_conflict};
 use crate::without::Without;
 
-const IDENTITY: &str = "skiff";
+const SKIFF_IDENTITY: &str = "skiff";
 /// Annotation of the Leases `kube-scheduler` and `kube-controller-manager`: the value of
 /// `--without` on the master that last wrote the Lease.
-const WITHOUT: &str = "skiff.dev/without";
+const WITHOUT_ANNOTATION: &str = "skiff.dev/without";
 /// Duration of a Lease that states none: upstream's default.
-const USUAL_SECONDS: u32 = 15;
-const RETRY: Duration = Duration::from_secs(1);
+const DEFAULT_LEASE_SECONDS: u32 = 15;
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The holder of a Lease.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -80,25 +80,26 @@ impl Election {
                 let holder = holder_rx.borrow_and_update().clone().unwrap_or(Holder::Nobody);
                 info!(lease = self.name, ?holder, "elected");
                 let term = cancel.child_token();
-                let end = async {
+                let cancel_on_new_holder = async {
                     cancel.run_until_cancelled(holder_rx.changed()).await;
                     term.cancel();
                     Ok(())
                 };
-                tokio::try_join!(work(holder, term.clone()), end)?;
+                tokio::try_join!(work(holder, term.clone()), cancel_on_new_holder)?;
             }
             Ok(())
         };
         tokio::select! {
             ended = terms => ended,
-            never = self.campaign(holder_tx) => match never {},
+            never = self.watch_and_campaign(holder_tx) => match never {},
         }
     }
 
     /// Follows the Lease, and reports each new holder.
-    async fn campaign(&self, holder_tx: watch::Sender<Option<Holder>>) -> Infallible {
-        let only = watcher::Config::default().fields(&format!("metadata.name={}", self.name));
-        let mut changes = Reflector::new(self.api.clone(), only);
+    async fn watch_and_campaign(&self, holder_tx: watch::Sender<Option<Holder>>) -> Infallible {
+        let only_this_lease =
+            watcher::Config::default().fields(&format!("metadata.name={}", self.name));
+        let mut changes = Reflector::new(self.api.clone(), only_this_lease);
         let mut observed = Lease::default();
         let mut renewed = Instant::now();
         let mut due = None;
@@ -116,17 +117,17 @@ impl Election {
                     observed = lease;
                 }
                 Some(Change::Delete(_)) => observed = Lease::default(),
-                Some(Change::Listed(found)) if found.is_empty() => observed = Lease::default(),
+                Some(Change::Listed(leases)) if leases.is_empty() => observed = Lease::default(),
                 Some(Change::Listed(_)) | None => {}
             }
             let mut holder = if self.is_candidate { Holder::Skiff } else { Holder::Nobody };
-            if let Some((identity, duration)) = other_holder(&observed)
+            if let Some((identity, duration)) = external_holder(&observed)
                 && renewed.elapsed() < duration
             {
                 holder = Holder::Other(identity.to_owned());
                 due = Some(skiff_clock::after(renewed, duration));
-            } else if let Err(error) = self.ensure(&mut observed).await {
-                due = Some(skiff_clock::after(Instant::now(), RETRY));
+            } else if let Err(error) = self.ensure_lease(&mut observed).await {
+                due = Some(skiff_clock::after(Instant::now(), RETRY_DELAY));
                 if is_conflict(&error) || is_already_exists(&error) {
                     continue;
                 }
@@ -138,8 +139,8 @@ impl Election {
     }
 
     /// Takes or releases a Lease that no other program holds.
-    async fn ensure(&self, observed: &mut Lease) -> kube::Result<()> {
-        let desired = self.plan(observed, jiff::Timestamp::now());
+    async fn ensure_lease(&self, observed: &mut Lease) -> kube::Result<()> {
+        let desired = self.plan_lease(observed, jiff::Timestamp::now());
         let params = PostParams::default();
         if observed.metadata.uid.is_none() {
             *observed = self.api.create(&params, &desired).await?;
@@ -149,20 +150,20 @@ impl Election {
         Ok(())
     }
 
-    fn plan(&self, observed: &Lease, now: jiff::Timestamp) -> Lease {
+    fn plan_lease(&self, observed: &Lease, now: jiff::Timestamp) -> Lease {
         let mut lease = observed.clone();
         lease.metadata.name = Some(self.name.to_owned());
-        lease.annotations_mut().insert(WITHOUT.to_owned(), self.without.to_string());
+        lease.annotations_mut().insert(WITHOUT_ANNOTATION.to_owned(), self.without.to_string());
         let spec = lease.spec.get_or_insert_default();
-        let holder = self.is_candidate.then(|| IDENTITY.to_owned());
+        let holder = self.is_candidate.then(|| SKIFF_IDENTITY.to_owned());
         if spec.holder_identity != holder {
-            let taken = i32::from(self.is_candidate);
+            let new_transitions = i32::from(self.is_candidate);
             *spec = LeaseSpec {
                 holder_identity: holder,
                 acquire_time: Some(MicroTime(now)),
                 renew_time: Some(MicroTime(now)),
                 lease_transitions: Some(
-                    spec.lease_transitions.map_or(0, |n| n.saturating_add(taken)),
+                    spec.lease_transitions.map_or(0, |n| n.saturating_add(new_transitions)),
                 ),
                 ..LeaseSpec::default()
             };
@@ -173,10 +174,14 @@ impl Election {
 }
 
 /// The identity and duration in another program's Lease.
-fn other_holder(lease: &Lease) -> Option<(&str, Duration)> {
+fn external_holder(lease: &Lease) -> Option<(&str, Duration)> {
     let spec = lease.spec.as_ref()?;
-    let identity = spec.holder_identity.as_deref().filter(|name| !["", IDENTITY].contains(name))?;
+    let identity =
+        spec.holder_identity.as_deref().filter(|name| !["", SKIFF_IDENTITY].contains(name))?;
     // One who changes only the holder has stated no duration.
     let seconds = spec.lease_duration_seconds.filter(|seconds| *seconds != i32::MAX);
-    Some((identity, Duration::from_secs(seconds.map_or(USUAL_SECONDS, i32::unsigned_abs).into())))
+    Some((
+        identity,
+        Duration::from_secs(seconds.map_or(DEFAULT_LEASE_SECONDS, i32::unsigned_abs).into()),
+    ))
 }

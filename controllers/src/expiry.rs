@@ -26,9 +26,9 @@ use crate::framework::runner::{Controller, Next};
 
 const EVENT_LIFETIME: Duration = Duration::from_secs(3600);
 /// Lifetime of a signing request after its answer.
-const ANSWERED_LIFETIME: Duration = Duration::from_secs(3600);
+const FINISHED_CSR_LIFETIME: Duration = Duration::from_secs(3600);
 /// Lifetime of a signing request without an answer.
-const PENDING_LIFETIME: Duration = Duration::from_secs(24 * 3600);
+const PENDING_CSR_LIFETIME: Duration = Duration::from_secs(24 * 3600);
 
 /// A kind whose objects expire.
 pub(crate) trait Expiring:
@@ -45,7 +45,7 @@ impl Expiring for PartialObjectMeta<Event> {
     const CONTROLLER: &'static str = "event-expiry";
 
     fn expires_at(&self) -> Option<Timestamp> {
-        created(self).map(|at| skiff_clock::later(at, EVENT_LIFETIME))
+        creation_time(self).map(|created| skiff_clock::later(created, EVENT_LIFETIME))
     }
 }
 
@@ -53,9 +53,9 @@ impl Expiring for Secret {
     const CONTROLLER: &'static str = "bootstrap-token-expiry";
 
     fn expires_at(&self) -> Option<Timestamp> {
-        let ours = meta::namespace(&self.metadata) == "kube-system"
+        let is_bootstrap_token = meta::namespace(&self.metadata) == "kube-system"
             && self.type_.as_deref() == Some("bootstrap.kubernetes.io/token");
-        let expiration = self.data.as_ref().filter(|_| ours)?.get("expiration")?;
+        let expiration = self.data.as_ref().filter(|_| is_bootstrap_token)?.get("expiration")?;
         std::str::from_utf8(&expiration.0).ok()?.trim().parse().ok()
     }
 }
@@ -66,31 +66,33 @@ impl Expiring for CertificateSigningRequest {
     fn expires_at(&self) -> Option<Timestamp> {
         let conditions = self.status.iter().flat_map(|status| status.conditions.iter().flatten());
         let is_issued = self.status.as_ref().is_some_and(|status| status.certificate.is_some());
-        let answered = conditions
+        let expiry_by_conditions = conditions
             .filter_map(|condition| {
                 let lifetime = match condition.type_.as_str() {
                     // Its signer has not answered yet.
-                    "Approved" if !is_issued => PENDING_LIFETIME,
-                    "Approved" | "Denied" | "Failed" => ANSWERED_LIFETIME,
+                    "Approved" if !is_issued => PENDING_CSR_LIFETIME,
+                    "Approved" | "Denied" | "Failed" => FINISHED_CSR_LIFETIME,
                     _ => return None,
                 };
                 Some(skiff_clock::later(condition.last_update_time.as_ref()?.0, lifetime))
             })
             .min();
-        answered.or_else(|| created(self).map(|at| skiff_clock::later(at, PENDING_LIFETIME)))
+        expiry_by_conditions.or_else(|| {
+            creation_time(self).map(|created| skiff_clock::later(created, PENDING_CSR_LIFETIME))
+        })
     }
 }
 
-fn created<K: Resource>(object: &K) -> Option<Timestamp> {
+fn creation_time<K: Resource>(object: &K) -> Option<Timestamp> {
     object.meta().creation_timestamp.as_ref().map(|time| time.0)
 }
 
-pub(crate) struct Expiry<K> {
+pub(crate) struct ExpiryController<K> {
     context: Context,
     objects: Cache<K>,
 }
 
-impl<K: Expiring> Expiry<K> {
+impl<K: Expiring> ExpiryController<K> {
     /// The controller and the queue that the cache feeds.
     pub(crate) fn new(context: &Context, objects: &Cache<K>) -> (Arc<Self>, Queue<Key>) {
         let queue = Queue::new();
@@ -98,26 +100,29 @@ impl<K: Expiring> Expiry<K> {
         let tx = queue.clone();
         objects.subscribe(move |_, new| {
             let Some(object) = new else { return };
-            if let Some(at) = object.expires_at() {
-                tx.add_after(Key::of(object.meta()), skiff_clock::left(at, skiff_clock::now()));
+            if let Some(expires_at) = object.expires_at() {
+                tx.add_after(
+                    Key::of(object.meta()),
+                    skiff_clock::left(expires_at, skiff_clock::now()),
+                );
             }
         });
         (Arc::new(Self { context: context.clone(), objects: objects.clone() }), queue)
     }
 }
 
-impl<K: Expiring> Controller for Expiry<K> {
+impl<K: Expiring> Controller for ExpiryController<K> {
     type Key = Key;
     const NAME: &'static str = K::CONTROLLER;
 
     async fn pass(&self, key: &Key) -> Result<Next, Error> {
         let Some(object) = self.objects.get(key) else { return Ok(Next::OnChange) };
-        let Some(at) = object.expires_at() else { return Ok(Next::OnChange) };
-        let rest = skiff_clock::left(at, skiff_clock::now());
-        if !rest.is_zero() {
-            return Ok(Next::After(rest));
+        let Some(expires_at) = object.expires_at() else { return Ok(Next::OnChange) };
+        let time_left = skiff_clock::left(expires_at, skiff_clock::now());
+        if !time_left.is_zero() {
+            return Ok(Next::After(time_left));
         }
-        let deleted = self.context.delete(&*object, meta::unchanged).await;
+        let deleted = self.context.delete(&*object, meta::unchanged_preconditions).await;
         deleted.map(|()| Next::OnChange).doing(|| format!("delete expired {} {key}", K::kind(&())))
     }
 }

@@ -24,7 +24,7 @@ use tracing::info;
 
 use crate::framework::context::Context;
 use crate::framework::countdown::Countdowns;
-use crate::framework::error::{Doing, Error, ignore_not_found, unless_absent};
+use crate::framework::error::{Doing, Error, ignore_missing_object, ignore_not_found};
 use crate::framework::meta::{self, Key};
 use crate::framework::pods;
 use crate::framework::queue::Queue;
@@ -34,14 +34,14 @@ use crate::framework::runner::{Controller, Next};
 pub(crate) const OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service";
 
 /// Time for which a pod waits for its missing node, as upstream.
-const QUARANTINE: Duration = Duration::from_secs(40);
+const MISSING_NODE_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// Subject of a pass.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub(crate) enum Task {
+pub(crate) enum PodGcTask {
     Pod(Key),
     /// The number of ended pods.
-    Ended,
+    TerminatedPods,
 }
 
 pub(crate) struct PodCollector {
@@ -51,47 +51,51 @@ pub(crate) struct PodCollector {
 
 impl PodCollector {
     /// The controller and the queue that the caches feed.
-    pub(crate) fn new(context: &Context) -> (Arc<Self>, Queue<Task>) {
+    pub(crate) fn new(context: &Context) -> (Arc<Self>, Queue<PodGcTask>) {
         let queue = Queue::new();
         let caches = &context.caches;
         let nodes = caches.nodes.clone();
         queue.watches(&caches.pods, move |old, new| {
             let Some(pod) = new else { return Vec::new() };
-            let ended = pods::is_terminal(pod) && old.is_none_or(|old| !pods::is_terminal(old));
+            let has_just_terminated =
+                pods::is_terminal(pod) && old.is_none_or(|old| !pods::is_terminal(old));
             let node = pods::node_name(pod);
-            let lost = if node.is_empty() {
+            let may_be_lost = if node.is_empty() {
                 meta::is_deleting(&pod.metadata)
             } else {
                 nodes.get(&Key::new("", node)).is_none_or(|node| is_out_of_service(&node))
             };
-            let lost = lost.then(|| Task::Pod(Key::of(&pod.metadata)));
-            ended.then_some(Task::Ended).into_iter().chain(lost).collect()
+            let count_task = has_just_terminated.then_some(PodGcTask::TerminatedPods);
+            let pod_task = may_be_lost.then(|| PodGcTask::Pod(Key::of(&pod.metadata)));
+            count_task.into_iter().chain(pod_task).collect()
         });
         let pods = caches.pods.clone();
         queue.watches(&caches.nodes, move |old, new| {
             // The return of a node ends the countdowns of its pods.
             let matters = old.is_none() || new.is_none_or(|node| is_out_of_service(node));
             let Some(node) = new.or(old).filter(|_| matters) else { return Vec::new() };
-            let pods = pods.indexed(&pods::on_node(meta::name(&node.metadata)));
-            pods.iter().map(|pod| Task::Pod(Key::of(&pod.metadata))).collect()
+            let pods = pods.by_index_term(&pods::node_term(meta::name(&node.metadata)));
+            pods.iter().map(|pod| PodGcTask::Pod(Key::of(&pod.metadata))).collect()
         });
         (Arc::new(Self { context: context.clone(), countdowns: Countdowns::new() }), queue)
     }
 
     /// Deletes a pod if no other component will.
-    async fn collect(&self, key: &Key) -> Result<Next, Error> {
+    async fn collect_pod(&self, key: &Key) -> Result<Next, Error> {
         if let Some(pod) = self.context.caches.pods.get(key) {
             let name = pods::node_name(&pod);
             let node = self.context.caches.nodes.get(&Key::new("", name));
             let is_missing = !name.is_empty() && node.is_none();
             let uid = meta::uid(&pod.metadata);
-            if is_missing && let Some(wait) = self.countdowns.step(key, uid, &[(name, QUARANTINE)])
+            if is_missing
+                && let Some(wait) =
+                    self.countdowns.advance(key, uid, &[(name, MISSING_NODE_TIMEOUT)])
             {
                 return Ok(Next::After(wait));
             }
             let gone = is_missing && self.node_is_gone(name).await?;
-            if let Some(why) = plan_removal(&pod, node.as_deref(), gone) {
-                self.remove(&pod, why).await?;
+            if let Some(reason) = plan_pod_deletion(&pod, node.as_deref(), gone) {
+                self.force_delete_pod(&pod, reason).await?;
             }
         }
         self.countdowns.forget(key);
@@ -102,11 +106,11 @@ impl PodCollector {
     async fn node_is_gone(&self, node: &str) -> Result<bool, Error> {
         let api = self.context.api::<Node>();
         let live = api.into_untyped().get_metadata(node).await;
-        let live = unless_absent(node, live).doing(|| format!("get node {node}"))?;
+        let live = ignore_missing_object(node, live).doing(|| format!("get node {node}"))?;
         Ok(live.is_none())
     }
 
-    async fn remove(&self, pod: &Pod, why: Reason) -> Result<(), Error> {
+    async fn force_delete_pod(&self, pod: &Pod, why: DeletionReason) -> Result<(), Error> {
         let key = Key::of(&pod.metadata);
         let api = self.context.api_in::<Pod>(&key.namespace);
         // No agent will report that it failed, and its job waits for that.
@@ -121,7 +125,7 @@ impl PodCollector {
             });
             let mut status =
                 json!({ "phase": "Failed", "observedGeneration": pod.metadata.generation });
-            if why == Reason::NodeGone {
+            if why == DeletionReason::NodeGone {
                 status.put(&["conditions"], json!([condition]));
             }
             let patch = json!({ "metadata": { "uid": pod.metadata.uid }, "status": status });
@@ -131,7 +135,7 @@ impl PodCollector {
             ignore_not_found(patched).doing(|| format!("mark pod {key} as failed"))?;
         }
         let params = DeleteParams::default().grace_period(0);
-        let params = params.preconditions(meta::identity(&pod.metadata));
+        let params = params.preconditions(meta::same_uid_preconditions(&pod.metadata));
         ignore_not_found(api.delete(&key.name, &params).await)
             .doing(|| format!("delete pod {key}"))?;
         info!(pod = %key, ?why, "removed");
@@ -140,21 +144,22 @@ impl PodCollector {
 }
 
 impl Controller for PodCollector {
-    type Key = Task;
+    type Key = PodGcTask;
     const NAME: &'static str = "pod-collector";
 
-    async fn pass(&self, task: &Task) -> Result<Next, Error> {
+    async fn pass(&self, task: &PodGcTask) -> Result<Next, Error> {
         match task {
-            Task::Pod(key) => self.collect(key).await,
-            Task::Ended => {
-                let surplus = plan_surplus(
-                    self.context.caches.pods.indexed(pods::ENDED),
+            PodGcTask::Pod(key) => self.collect_pod(key).await,
+            PodGcTask::TerminatedPods => {
+                let surplus = plan_surplus_terminated_pods(
+                    self.context.caches.pods.by_index_term(pods::TERMINAL_PODS_TERM),
                     self.context.config.terminated_pods_kept,
                 );
                 // A refused deletion must not hold up the others.
                 let mut outcome = Ok(Next::OnChange);
                 for pod in surplus {
-                    outcome = self.remove(&pod, Reason::TooMany).await.and(outcome);
+                    outcome =
+                        self.force_delete_pod(&pod, DeletionReason::TooMany).await.and(outcome);
                 }
                 outcome
             }
@@ -164,7 +169,7 @@ impl Controller for PodCollector {
 
 /// Reason for deleting a pod.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Reason {
+enum DeletionReason {
     NodeGone,
     NeverScheduled,
     OutOfService,
@@ -176,35 +181,35 @@ fn is_out_of_service(node: &Node) -> bool {
 }
 
 /// The reason to delete the pod, if no other component will.
-fn plan_removal(pod: &Pod, node: Option<&Node>, node_gone: bool) -> Option<Reason> {
+fn plan_pod_deletion(pod: &Pod, node: Option<&Node>, node_gone: bool) -> Option<DeletionReason> {
     let deleting = meta::is_deleting(&pod.metadata);
     if node_gone {
-        return Some(Reason::NodeGone);
+        return Some(DeletionReason::NodeGone);
     }
     if deleting && pods::node_name(pod).is_empty() {
-        return Some(Reason::NeverScheduled);
+        return Some(DeletionReason::NeverScheduled);
     }
-    (deleting && node.is_some_and(is_out_of_service)).then_some(Reason::OutOfService)
+    (deleting && node.is_some_and(is_out_of_service)).then_some(DeletionReason::OutOfService)
 }
 
-/// The ended pods beyond `kept`: first those that their node has evicted or rejected, so that
+/// The ended pods beyond `limit`: first those that their node has evicted or rejected, so that
 /// a failing workload does not push out the logs of others, then the oldest.
-fn plan_surplus(pods: Vec<Arc<Pod>>, kept: usize) -> Vec<Arc<Pod>> {
-    let mut ended: Vec<Arc<Pod>> = pods
+fn plan_surplus_terminated_pods(pods: Vec<Arc<Pod>>, limit: usize) -> Vec<Arc<Pod>> {
+    let mut terminated: Vec<Arc<Pod>> = pods
         .into_iter()
         .filter(|pod| pods::is_terminal(pod) && !meta::is_deleting(&pod.metadata))
         .collect();
-    let surplus = ended.len().saturating_sub(kept);
+    let surplus = terminated.len().saturating_sub(limit);
     if surplus == 0 {
         return Vec::new();
     }
-    ended.sort_by_key(|pod| {
+    terminated.sort_by_key(|pod| {
         let reason = pod.status.as_ref().and_then(|status| status.reason.as_deref());
-        let is_by_node = reason.is_some_and(|reason| reason != "DeadlineExceeded");
-        (!is_by_node, pod.metadata.creation_timestamp.clone())
+        let is_evicted_or_rejected = reason.is_some_and(|reason| reason != "DeadlineExceeded");
+        (!is_evicted_or_rejected, pod.metadata.creation_timestamp.clone())
     });
-    ended.truncate(surplus);
-    ended
+    terminated.truncate(surplus);
+    terminated
 }
 
 #[cfg(test)]
@@ -215,7 +220,7 @@ mod tests {
     use super::*;
     use crate::testing;
 
-    fn deleting(mut pod: Pod) -> Pod {
+    fn with_deletion_timestamp(mut pod: Pod) -> Pod {
         pod.metadata.deletion_timestamp = Some(meta::time(meta::now()));
         pod
     }
@@ -232,27 +237,27 @@ mod tests {
         };
         let cases = [
             ("running", running(), Some(&healthy), false, None),
-            ("deleting", deleting(running()), Some(&healthy), false, None),
-            ("node gone", running(), None, true, Some(Reason::NodeGone)),
+            ("deleting", with_deletion_timestamp(running()), Some(&healthy), false, None),
+            ("node gone", running(), None, true, Some(DeletionReason::NodeGone)),
             ("waiting for a node", testing::pod("a"), None, false, None),
             (
                 "deleting without a node",
-                deleting(testing::pod("a")),
+                with_deletion_timestamp(testing::pod("a")),
                 None,
                 false,
-                Some(Reason::NeverScheduled),
+                Some(DeletionReason::NeverScheduled),
             ),
             ("running out of service", running(), Some(&retired), false, None),
             (
                 "deleting out of service",
-                deleting(running()),
+                with_deletion_timestamp(running()),
                 Some(&retired),
                 false,
-                Some(Reason::OutOfService),
+                Some(DeletionReason::OutOfService),
             ),
         ];
         for (name, pod, node, gone, expected) in cases {
-            assert_eq!(plan_removal(&pod, node, gone), expected, "{name}");
+            assert_eq!(plan_pod_deletion(&pod, node, gone), expected, "{name}");
         }
     }
 
@@ -274,42 +279,47 @@ mod tests {
             Arc::new(testing::pod("live")),
             ended("middle", 20),
         ];
-        let surplus = plan_surplus(pods, 1);
+        let surplus = plan_surplus_terminated_pods(pods, 1);
         let names: Vec<&str> = surplus.iter().map(|pod| meta::name(&pod.metadata)).collect();
         assert_eq!(names, ["rejected", "old", "middle"]);
     }
 
     #[tokio::test]
     async fn lost_pods_are_marked_as_failed_before_deletion() {
-        for why in [Reason::NodeGone, Reason::NeverScheduled, Reason::OutOfService] {
-            let (client, asked) = testing::server([200]);
+        for why in
+            [DeletionReason::NodeGone, DeletionReason::NeverScheduled, DeletionReason::OutOfService]
+        {
+            let (client, requests) = testing::fake_server([200]);
             let (controller, _queue) = PodCollector::new(&testing::context(client));
-            controller.remove(&deleting(testing::pod("a")), why).await.unwrap();
-            let asked = asked.lock();
-            assert_eq!(asked[0].1["status"]["phase"], "Failed", "{why:?}");
-            assert!(asked[1].0.starts_with("DELETE"), "{why:?}");
+            controller
+                .force_delete_pod(&with_deletion_timestamp(testing::pod("a")), why)
+                .await
+                .unwrap();
+            let requests = requests.lock();
+            assert_eq!(requests[0].1["status"]["phase"], "Failed", "{why:?}");
+            assert!(requests[1].0.starts_with("DELETE"), "{why:?}");
         }
     }
 
     #[tokio::test(start_paused = true)]
     async fn pods_wait_for_a_missing_node_each_time() {
-        let (client, asked) = testing::server([404, 200]);
+        let (client, requests) = testing::fake_server([404, 200]);
         let context = testing::context(client);
         let (controller, _queue) = PodCollector::new(&context);
         let pod = testing::ready_pod("a", Timestamp::UNIX_EPOCH);
-        let task = Task::Pod(Key::of(&pod.metadata));
+        let task = PodGcTask::Pod(Key::of(&pod.metadata));
         let node = testing::node(vec![]);
         context.caches.pods.apply(pod);
-        let waiting = testing::settle(&*controller, &task);
+        let waiting = testing::run_passes_until_idle(&*controller, &task);
         tokio::time::timeout(Duration::from_secs(30), waiting).await.unwrap_err();
         context.caches.nodes.apply(node.clone());
-        assert_eq!(testing::settle(&*controller, &task).await, 0);
-        assert!(asked.lock().is_empty());
+        assert_eq!(testing::run_passes_until_idle(&*controller, &task).await, 0);
+        assert!(requests.lock().is_empty());
 
         context.caches.nodes.remove(&node);
-        assert_eq!(testing::settle(&*controller, &task).await, 40);
-        let asked = asked.lock();
-        assert_eq!(asked[0].0, "GET /api/v1/nodes/node-1");
-        assert_eq!(asked[2].0, "DELETE /api/v1/namespaces/default/pods/a");
+        assert_eq!(testing::run_passes_until_idle(&*controller, &task).await, 40);
+        let requests = requests.lock();
+        assert_eq!(requests[0].0, "GET /api/v1/nodes/node-1");
+        assert_eq!(requests[2].0, "DELETE /api/v1/namespaces/default/pods/a");
     }
 }

@@ -14,33 +14,36 @@ use tokio_util::sync::CancellationToken;
 use tracing::info;
 
 use crate::Config;
-use crate::additions::gateway::{Authority, Gateways};
-use crate::additions::load_balancer::LoadBalancers;
-use crate::additions::mesh::Mesh;
-use crate::endpoints::{KubeletDns, LegacyEndpoints, MasterDns, Mirror, Slices};
-use crate::expiry::Expiry;
+use crate::additions::gateway::{GatewayController, IngressCaController};
+use crate::additions::load_balancer::LoadBalancerController;
+use crate::additions::mesh::MeshController;
+use crate::endpoints::{
+    EndpointSliceController, KubeletDnsController, LegacyEndpointsController, MasterDns,
+    MirroringController,
+};
+use crate::expiry::ExpiryController;
 use crate::framework::context::{Caches, Context};
 use crate::framework::countdown::Watched;
 use crate::framework::queue::Queue;
 use crate::framework::runner::{self, Controller};
-use crate::gc::Collector;
-use crate::namespace::{NamespaceDefaults, Namespaces};
-use crate::node::{NodeAddresses, NodeLifecycle, TaintEvictions};
+use crate::gc::GarbageCollector;
+use crate::namespace::{NamespaceController, NamespaceDefaultsController};
+use crate::node::{NodeIpamController, NodeLifecycleController, TaintEvictionController};
 use crate::podgc::PodCollector;
-use crate::resource_quota::{self, ResourceQuotas};
+use crate::resource_quota::{self, ResourceQuotaController};
 use crate::token_secrets::{IssueToken, TokenSecrets};
 use crate::volume::{
-    Attacher, ClaimProtection, EphemeralVolumes, VolumeBinder, VolumeProtection,
-    report_external_resizes,
+    AttachDetachController, ClaimProtectionController, EphemeralVolumeController, VolumeBinder,
+    VolumeProtectionController, report_external_resizes,
 };
-use crate::without::{Without, controller_name};
+use crate::without::{Without, canonical_controller_name};
 use crate::workloads::autoscaler::Autoscalers;
 use crate::workloads::cronjob::CronJobs;
 use crate::workloads::daemonset::DaemonSets;
-use crate::workloads::deployment::Deployments;
+use crate::workloads::deployment::DeploymentController;
 use crate::workloads::disruption::{Disruptions, StaleDisruptions};
 use crate::workloads::job::Jobs;
-use crate::workloads::replicaset::ReplicaSets;
+use crate::workloads::replicaset::ReplicaSetController;
 use crate::workloads::statefulset::StatefulSets;
 
 /// Selects the controllers that run.
@@ -94,9 +97,12 @@ pub async fn run_with(
     }
     let mut backoff = Backoff::default();
     loop {
-        let all = run_once(client.clone(), config.clone(), options.clone(), &cancel);
-        if let Ok(ended) = guard(Work::Controller, || "all controllers".into(), all).await {
-            return ended;
+        let all_controllers =
+            start_and_supervise(client.clone(), config.clone(), options.clone(), &cancel);
+        if let Ok(result) =
+            guard(Work::Controller, || "all controllers".into(), all_controllers).await
+        {
+            return result;
         }
         // A change of the leader waits for this function.
         if cancel.run_until_cancelled(tokio::time::sleep(backoff.failed())).await.is_none() {
@@ -105,7 +111,7 @@ pub async fn run_with(
     }
 }
 
-async fn run_once(
+async fn start_and_supervise(
     client: Client,
     config: Config,
     options: Options,
@@ -124,7 +130,7 @@ async fn run_once(
 
     // Triggers are set before the caches start, so no change is missed. Passes start
     // after the caches are filled, so none acts on a part of the state.
-    let controllers = controllers(&context, options, &cancel);
+    let controllers = all_controllers(&context, options, &cancel);
     let mut tasks = JoinSet::new();
     let sending = cancel.clone().run_until_cancelled_owned(write_events);
     let name = || "events of controllers".to_owned();
@@ -137,7 +143,7 @@ async fn run_once(
         Some(Err(err)) = tasks.join_next() => std::panic::resume_unwind(err.try_into_panic()?),
         () = context.caches.synced() => {
             info!(controllers = controllers.len(), "caches are filled, controllers start");
-            for Start { name, work } in controllers {
+            for ControllerTask { name, work } in controllers {
                 tasks.spawn(subtask(Work::Controller, move || name.into(), work).boxed());
             }
         }
@@ -146,53 +152,60 @@ async fn run_once(
 }
 
 /// The task of one controller, not yet started.
-struct Start {
+struct ControllerTask {
     name: &'static str,
     work: BoxFuture<'static, anyhow::Result<()>>,
 }
 
 /// Makes the [`Start`] of each controller.
-struct Starter<'a> {
+struct TaskBuilder<'a> {
     without: &'a Without,
     cancel: &'a CancellationToken,
 }
 
-impl Starter<'_> {
+impl TaskBuilder<'_> {
     /// A controller that is left out gets no passes. It exists all the same, since others
     /// share its queue or its watches.
-    fn of<C: Controller>(&self, (controller, queue): (Arc<C>, Queue<C::Key>)) -> Start {
-        debug_assert!(controller_name(C::NAME).is_some(), "--without lacks {}", C::NAME);
+    fn task_for<C: Controller>(
+        &self,
+        (controller, queue): (Arc<C>, Queue<C::Key>),
+    ) -> ControllerTask {
+        debug_assert!(canonical_controller_name(C::NAME).is_some(), "--without lacks {}", C::NAME);
         let cancel = self.cancel.clone();
         if self.without.controller(C::NAME) {
-            task(C::NAME, runner::discard(queue.untyped, cancel))
+            named_task(C::NAME, runner::discard_queued_keys(queue.untyped, cancel))
         } else {
-            task(C::NAME, runner::run(controller, queue, cancel))
+            named_task(C::NAME, runner::run(controller, queue, cancel))
         }
     }
 }
 
-fn task(
+fn named_task(
     name: &'static str,
     work: impl Future<Output = anyhow::Result<()>> + Send + 'static,
-) -> Start {
-    Start { name, work: Box::pin(work) }
+) -> ControllerTask {
+    ControllerTask { name, work: Box::pin(work) }
 }
 
 /// All controllers, with their triggers set. A new one is one line here.
-fn controllers(context: &Context, options: Options, cancel: &CancellationToken) -> Vec<Start> {
+fn all_controllers(
+    context: &Context,
+    options: Options,
+    cancel: &CancellationToken,
+) -> Vec<ControllerTask> {
     let Options { issue, dns, without, unreviewed, .. } = options;
     let client = unreviewed.unwrap_or_else(|| context.client.clone());
-    let starter = Starter { without: &without, cancel };
+    let builder = TaskBuilder { without: &without, cancel };
     let caches = &context.caches;
-    let quotas = ResourceQuotas::new(context);
-    let recount = quotas.0.on_deletion(&quotas.1);
-    let namespaces = Namespaces::new(context);
+    let quotas = ResourceQuotaController::new(context);
+    let recount = quotas.0.deletion_callback(&quotas.1);
+    let namespaces = NamespaceController::new(context);
     // Only the garbage collector sees the deletions of every kind.
     let queue = namespaces.1.clone();
-    let known = caches.namespaces.clone();
-    let deleted: resource_quota::Deleted = Arc::new(move |group, plural, namespace| {
+    let namespace_cache = caches.namespaces.clone();
+    let deleted: resource_quota::DeletionCallback = Arc::new(move |group, plural, namespace| {
         recount(group, plural, namespace);
-        if Namespaces::is_terminating(&known, namespace) {
+        if NamespaceController::is_terminating(&namespace_cache, namespace) {
             queue.add(namespace.to_owned());
         }
     });
@@ -200,54 +213,57 @@ fn controllers(context: &Context, options: Options, cancel: &CancellationToken) 
         report_external_resizes(context);
     }
     let mut controllers = vec![
-        starter.of(quotas),
-        starter.of(ReplicaSets::new(context, &caches.replica_sets)),
-        starter.of(ReplicaSets::new(context, &caches.replication_controllers)),
-        starter.of(Deployments::new(context)),
-        starter.of(DaemonSets::new(context)),
-        starter.of(StatefulSets::new(context)),
-        starter.of(Jobs::new(context)),
-        starter.of(CronJobs::new(context)),
-        starter.of(Autoscalers::new(context)),
-        starter.of(Slices::new(context)),
-        starter.of(LegacyEndpoints::new(context)),
-        starter.of(Mirror::new(context)),
-        starter.of(LoadBalancers::new(context)),
-        starter.of(namespaces),
-        starter.of(NamespaceDefaults::new(context)),
-        starter.of(NodeAddresses::new(context)),
-        starter.of(NodeLifecycle::new(context)),
-        starter.of(TaintEvictions::new(context)),
-        starter.of(PodCollector::new(context)),
-        starter.of(Disruptions::new(context)),
-        starter.of(StaleDisruptions::new(context)),
-        starter.of(crate::volume::SharedVolumes::new(context)),
-        starter.of(EphemeralVolumes::new(context)),
-        starter.of(crate::volume::VolumePreparer::new(context)),
-        starter.of(crate::volume::VolumeRecorder::new(context)),
-        starter.of(crate::volume::VolumeHolds::new(&Context { client, ..context.clone() })),
-        starter.of(ClaimProtection::new(context)),
-        starter.of(Attacher::new(context)),
-        starter.of(VolumeProtection::new(context)),
-        starter.of(Expiry::new(context, &caches.events)),
-        starter.of(Expiry::new(context, &caches.bootstrap_tokens)),
-        starter.of(Expiry::new(context, &caches.signing_requests)),
-        starter.of(Mesh::new(context)),
+        builder.task_for(quotas),
+        builder.task_for(ReplicaSetController::new(context, &caches.replica_sets)),
+        builder.task_for(ReplicaSetController::new(context, &caches.replication_controllers)),
+        builder.task_for(DeploymentController::new(context)),
+        builder.task_for(DaemonSets::new(context)),
+        builder.task_for(StatefulSets::new(context)),
+        builder.task_for(Jobs::new(context)),
+        builder.task_for(CronJobs::new(context)),
+        builder.task_for(Autoscalers::new(context)),
+        builder.task_for(EndpointSliceController::new(context)),
+        builder.task_for(LegacyEndpointsController::new(context)),
+        builder.task_for(MirroringController::new(context)),
+        builder.task_for(LoadBalancerController::new(context)),
+        builder.task_for(namespaces),
+        builder.task_for(NamespaceDefaultsController::new(context)),
+        builder.task_for(NodeIpamController::new(context)),
+        builder.task_for(NodeLifecycleController::new(context)),
+        builder.task_for(TaintEvictionController::new(context)),
+        builder.task_for(PodCollector::new(context)),
+        builder.task_for(Disruptions::new(context)),
+        builder.task_for(StaleDisruptions::new(context)),
+        builder.task_for(crate::volume::SharedVolumeController::new(context)),
+        builder.task_for(EphemeralVolumeController::new(context)),
+        builder.task_for(crate::volume::VolumePreparer::new(context)),
+        builder.task_for(crate::volume::VolumeRecorder::new(context)),
+        builder.task_for(crate::volume::VolumeHoldController::new(&Context {
+            client,
+            ..context.clone()
+        })),
+        builder.task_for(ClaimProtectionController::new(context)),
+        builder.task_for(AttachDetachController::new(context)),
+        builder.task_for(VolumeProtectionController::new(context)),
+        builder.task_for(ExpiryController::new(context, &caches.events)),
+        builder.task_for(ExpiryController::new(context, &caches.bootstrap_tokens)),
+        builder.task_for(ExpiryController::new(context, &caches.signing_requests)),
+        builder.task_for(MeshController::new(context)),
     ];
-    controllers.extend(issue.map(|issue| starter.of(TokenSecrets::new(context, issue))));
-    let gateways = Gateways::new(context);
-    let watches = Arc::clone(&gateways.0).watch(cancel.clone());
-    controllers.push(starter.of(Authority::new(&gateways.0)));
-    controllers.push(starter.of(gateways));
-    controllers.push(task("watches of routes", watches));
-    controllers.extend(dns.map(|dns| starter.of(KubeletDns::new(context, dns))));
+    controllers.extend(issue.map(|issue| builder.task_for(TokenSecrets::new(context, issue))));
+    let gateways = GatewayController::new(context);
+    let watches = Arc::clone(&gateways.0).run_watches(cancel.clone());
+    controllers.push(builder.task_for(IngressCaController::new(&gateways.0)));
+    controllers.push(builder.task_for(gateways));
+    controllers.push(named_task("watches of routes", watches));
+    controllers.extend(dns.map(|dns| builder.task_for(KubeletDnsController::new(context, dns))));
     // Another program may bind volumes, but only Skiff provisions those of its classes.
     let (binder, queue) = VolumeBinder::new(context, !without.controller(VolumeBinder::NAME));
-    controllers.push(task(VolumeBinder::NAME, runner::run(binder, queue, cancel.clone())));
+    controllers.push(named_task(VolumeBinder::NAME, runner::run(binder, queue, cancel.clone())));
     // The garbage collector starts in its own way: it first watches the other kinds.
-    let collector = Arc::new(Collector::new(context, deleted));
-    let collects = !without.controller(Collector::NAME);
-    controllers.push(task("garbage collector", collector.run(collects, cancel.clone())));
+    let collector = Arc::new(GarbageCollector::new(context, deleted));
+    let collects = !without.controller(GarbageCollector::NAME);
+    controllers.push(named_task("garbage collector", collector.run(collects, cancel.clone())));
     controllers
 }
 
@@ -256,9 +272,9 @@ async fn supervise(
     mut tasks: JoinSet<anyhow::Result<()>>,
     cancel: CancellationToken,
 ) -> anyhow::Result<()> {
-    let ended = tokio::select! {
+    let result = tokio::select! {
         () = cancel.cancelled() => Ok(()),
-        Some(ended) = tasks.join_next() => match ended {
+        Some(task_result) = tasks.join_next() => match task_result {
             // The cancellation and the end of a task may arrive in either order.
             Ok(Ok(())) if cancel.is_cancelled() => Ok(()),
             Ok(Ok(())) => Err(anyhow::anyhow!("a controller task ended unexpectedly")),
@@ -271,7 +287,7 @@ async fn supervise(
     cancel.cancel();
     // Every task watches the token, so this is a matter of milliseconds.
     while tasks.join_next().await.is_some() {}
-    ended
+    result
 }
 
 #[cfg(test)]
@@ -283,9 +299,9 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_cache_that_panics_before_it_is_filled_starts_again() {
         skiff_panics::plant(Work::Controller, "cache of jobs");
-        let (client, asked) = crate::testing::server([500]);
+        let (client, requests) = crate::testing::fake_server([500]);
         let running = run(client, Config::default(), CancellationToken::new());
         assert!(tokio::time::timeout(Duration::from_secs(2), running).await.is_err());
-        assert!(asked.lock().iter().any(|request| request.0.ends_with("/jobs")));
+        assert!(requests.lock().iter().any(|request| request.0.ends_with("/jobs")));
     }
 }

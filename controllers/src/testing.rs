@@ -21,14 +21,14 @@ use crate::framework::meta;
 use crate::framework::runner::{Controller, Next};
 
 /// The requests to a fake server: method with path, and body.
-pub(crate) type Asked = Arc<Mutex<Vec<(String, Value)>>>;
+pub(crate) type ReceivedRequests = Arc<Mutex<Vec<(String, Value)>>>;
 
 /// A fake server that answers with these codes in turn, then always with the last
 /// one. The answer to a successful write is the object in its body.
-pub(crate) fn server<const N: usize>(codes: [u16; N]) -> (Client, Asked) {
-    let asked = Asked::default();
+pub(crate) fn fake_server<const N: usize>(codes: [u16; N]) -> (Client, ReceivedRequests) {
+    let requests = ReceivedRequests::default();
     let count = Arc::new(Mutex::new(0));
-    let log = Arc::clone(&asked);
+    let log = Arc::clone(&requests);
     let service = tower::service_fn(move |request: http::Request<Body>| {
         let log = Arc::clone(&log);
         let count = Arc::clone(&count);
@@ -52,7 +52,7 @@ pub(crate) fn server<const N: usize>(codes: [u16; N]) -> (Client, Asked) {
             Ok::<_, Infallible>(http::Response::builder().status(code).body(body).unwrap())
         }
     });
-    (Client::new(service, "default"), asked)
+    (Client::new(service, "default"), requests)
 }
 
 /// Empty caches around a client.
@@ -63,7 +63,7 @@ pub(crate) fn context(client: Client) -> Context {
 }
 
 /// Runs passes on a paused clock until none asks for another. Returns the seconds that took.
-pub(crate) async fn settle<C: Controller>(controller: &C, key: &C::Key) -> u64 {
+pub(crate) async fn run_passes_until_idle<C: Controller>(controller: &C, key: &C::Key) -> u64 {
     let begun = tokio::time::Instant::now();
     while let Next::After(wait) = controller.pass(key).await.unwrap() {
         tokio::time::advance(wait).await;

@@ -19,9 +19,9 @@ use k8s_openapi::api::core::v1::{Secret, ServiceAccount};
 use kube::api::PostParams;
 
 use crate::framework::context::Context;
-use crate::framework::error::{Doing, Error, unless_absent};
+use crate::framework::error::{Doing, Error, ignore_missing_object};
 use crate::framework::events::Severity::Warning;
-use crate::framework::indexes::account_key;
+use crate::framework::indexes::service_account_key;
 use crate::framework::meta::{self, Key};
 use crate::framework::queue::Queue;
 use crate::framework::runner::{Controller, Next};
@@ -43,7 +43,7 @@ pub(crate) struct TokenSecrets {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub(crate) struct Task {
+pub(crate) struct TokenSecretKey {
     secret: Key,
     /// Known even after the Secret's deletion.
     account: Key,
@@ -51,21 +51,25 @@ pub(crate) struct Task {
     account_uid: String,
 }
 
-impl Task {
-    fn of(secret: &Arc<Secret>) -> Self {
+impl TokenSecretKey {
+    fn from_secret(secret: &Arc<Secret>) -> Self {
         let account_uid =
             meta::annotation(&secret.metadata, ACCOUNT_UID).unwrap_or_default().into();
-        Self { secret: Key::of(&secret.metadata), account: account_key(secret), account_uid }
+        Self {
+            secret: Key::of(&secret.metadata),
+            account: service_account_key(secret),
+            account_uid,
+        }
     }
 
     /// Whether the Secret belongs to this account, and not to a predecessor.
-    fn concerns(&self, account: &ServiceAccount) -> bool {
+    fn belongs_to(&self, account: &ServiceAccount) -> bool {
         self.account_uid.is_empty() || self.account_uid == meta::uid(&account.metadata)
     }
 }
 
 #[derive(Debug, PartialEq)]
-enum Plan<'a> {
+enum TokenSecretPlan<'a> {
     Keep,
     Fill(&'a ServiceAccount),
     Wait(Duration),
@@ -75,78 +79,83 @@ enum Plan<'a> {
 }
 
 /// Compares a Secret with the account of the name that it gives.
-fn plan<'a>(
+fn plan_token_secret<'a>(
     secret: &Secret,
     account: Option<&'a ServiceAccount>,
     ca_pem: &str,
     started: Timestamp,
     now: Timestamp,
-) -> Plan<'a> {
+) -> TokenSecretPlan<'a> {
     let uid = meta::annotation(&secret.metadata, ACCOUNT_UID).filter(|uid| !uid.is_empty());
-    let account = account.filter(|one| uid.is_none_or(|uid| uid == meta::uid(&one.metadata)));
-    let has_ca = ca_pem.is_empty() || value(secret, "ca.crt") == Some(ca_pem.as_bytes());
-    let is_filled = has_ca && value(secret, "token").and(value(secret, "namespace")).is_some();
+    let account =
+        account.filter(|account| uid.is_none_or(|uid| uid == meta::uid(&account.metadata)));
+    let has_ca = ca_pem.is_empty() || non_empty_value(secret, "ca.crt") == Some(ca_pem.as_bytes());
+    let is_filled = has_ca
+        && non_empty_value(secret, "token").and(non_empty_value(secret, "namespace")).is_some();
     let created = secret.metadata.creation_timestamp.as_ref().map_or(now, |time| time.0);
     let wait = ACCOUNT_TIMEOUT.saturating_sub(skiff_clock::elapsed(created, now));
     match account {
-        _ if meta::is_deleting(&secret.metadata) => Plan::Keep,
-        Some(_) if is_filled => Plan::Keep,
+        _ if meta::is_deleting(&secret.metadata) => TokenSecretPlan::Keep,
+        Some(_) if is_filled => TokenSecretPlan::Keep,
         Some(_) if secret.immutable == Some(true) => {
-            Plan::Warn("the Secret is immutable; create it again without `immutable`")
+            TokenSecretPlan::Warn("the Secret is immutable; create it again without `immutable`")
         }
-        Some(account) => Plan::Fill(account),
+        Some(account) => TokenSecretPlan::Fill(account),
         // Versions without this controller have stored such Secrets with their users' own data.
         None if !has_ca
             && !(started..=skiff_clock::later(now, ACCOUNT_TIMEOUT)).contains(&created) =>
         {
-            Plan::Warn("no account has that name and uid; create it, or delete the Secret")
+            TokenSecretPlan::Warn(
+                "no account has that name and uid; create it, or delete the Secret",
+            )
         }
-        None if uid.is_none() && !wait.is_zero() => Plan::Wait(wait),
-        None => Plan::Delete,
+        None if uid.is_none() && !wait.is_zero() => TokenSecretPlan::Wait(wait),
+        None => TokenSecretPlan::Delete,
     }
 }
 
 /// An empty value counts as missing.
-fn value<'a>(secret: &'a Secret, key: &str) -> Option<&'a [u8]> {
+fn non_empty_value<'a>(secret: &'a Secret, key: &str) -> Option<&'a [u8]> {
     Some(secret.data.as_ref()?.get(key)?.0.as_slice()).filter(|value| !value.is_empty())
 }
 
 impl Controller for TokenSecrets {
-    type Key = Task;
+    type Key = TokenSecretKey;
     const NAME: &'static str = "serviceaccount-token";
 
-    async fn pass(&self, task: &Task) -> Result<Next, Error> {
+    async fn pass(&self, task: &TokenSecretKey) -> Result<Next, Error> {
         let Context { caches, config, .. } = &self.context;
         let key = &task.secret;
         let Some(secret) = caches.token_secrets.get(key) else {
-            return self.remove_reference(task).await.map(|()| Next::OnChange);
+            return self.remove_secret_from_account(task).await.map(|()| Next::OnChange);
         };
         let started = skiff_clock::earlier(skiff_clock::now(), self.started.elapsed());
-        let started = meta::whole_seconds(started);
-        let plan = |account| plan(&secret, account, &config.ca_pem, started, meta::now());
-        let account = account_key(&secret);
+        let started = meta::truncate_to_seconds(started);
+        let plan =
+            |account| plan_token_secret(&secret, account, &config.ca_pem, started, meta::now());
+        let account = service_account_key(&secret);
         let cached = caches.accounts.get(&account);
-        if plan(cached.as_deref()) == Plan::Keep {
+        if plan(cached.as_deref()) == TokenSecretPlan::Keep {
             return Ok(Next::OnChange);
         }
-        let live = self.live_account(&account).await?;
+        let live = self.fetch_account(&account).await?;
         let api = self.context.api_in::<Secret>(&key.namespace);
         match plan(live.as_ref()) {
-            Plan::Keep => {}
-            Plan::Wait(wait) => return Ok(Next::After(wait)),
-            Plan::Fill(account) => {
-                let desired = self.filled(&secret, account)?;
+            TokenSecretPlan::Keep => {}
+            TokenSecretPlan::Wait(wait) => return Ok(Next::After(wait)),
+            TokenSecretPlan::Fill(account) => {
+                let desired = self.filled_secret(&secret, account)?;
                 let written = api.replace(&key.name, &PostParams::default(), &desired).await;
                 written.doing(|| format!("fill secret {key}"))?;
             }
-            Plan::Delete => {
-                let deleted = self.context.delete(&*secret, meta::unchanged).await;
+            TokenSecretPlan::Delete => {
+                let deleted = self.context.delete(&*secret, meta::unchanged_preconditions).await;
                 deleted.doing(|| format!("delete secret {key}"))?;
                 tracing::info!(secret = %key, ?account, "deleted a token Secret without account");
             }
-            Plan::Warn(why) => {
+            TokenSecretPlan::Warn(why) => {
                 let message = format!("No token for ServiceAccount {:?}: {why}", account.name);
-                self.context.record(COMPONENT, &*secret, Warning, "NoToken", message);
+                self.context.record_event(COMPONENT, &*secret, Warning, "NoToken", message);
             }
         }
         Ok(Next::OnChange)
@@ -155,28 +164,34 @@ impl Controller for TokenSecrets {
 
 impl TokenSecrets {
     /// The controller and the queue that the caches feed.
-    pub(crate) fn new(context: &Context, issue: IssueToken) -> (Arc<Self>, Queue<Task>) {
+    pub(crate) fn new(context: &Context, issue: IssueToken) -> (Arc<Self>, Queue<TokenSecretKey>) {
         let queue = Queue::new();
         let caches = &context.caches;
-        queue.watches(&caches.token_secrets, |old, new| new.or(old).map(Task::of));
+        queue.watches(&caches.token_secrets, |old, new| {
+            new.or(old).map(TokenSecretKey::from_secret)
+        });
         let secrets = caches.token_secrets.clone();
         queue.watches(&caches.accounts, move |old, new| {
             let Some(account) = new.or(old) else { return Vec::new() };
-            secrets.indexed(&Key::of(&account.metadata).to_string()).iter().map(Task::of).collect()
+            secrets
+                .by_index_term(&Key::of(&account.metadata).to_string())
+                .iter()
+                .map(TokenSecretKey::from_secret)
+                .collect()
         });
         (Arc::new(Self { context: context.clone(), issue, started: Instant::now() }), queue)
     }
 
     /// The Secret with the values that it lacks, and with the cluster's CA.
-    fn filled(&self, secret: &Secret, account: &ServiceAccount) -> Result<Secret, Error> {
+    fn filled_secret(&self, secret: &Secret, account: &ServiceAccount) -> Result<Secret, Error> {
         let mut desired = secret.clone();
         let data = desired.data.get_or_insert_default();
         let mut put = |key: &str, value: &str| data.insert(key.into(), ByteString(value.into()));
-        if value(secret, "token").is_none() {
+        if non_empty_value(secret, "token").is_none() {
             let token = (self.issue)(account, meta::name(&secret.metadata));
             put("token", &token.map_err(|err| Error::Invalid(format!("sign a token: {err:#}")))?);
         }
-        if value(secret, "namespace").is_none() {
+        if non_empty_value(secret, "namespace").is_none() {
             put("namespace", meta::namespace(&secret.metadata));
         }
         if !self.context.config.ca_pem.is_empty() {
@@ -187,25 +202,27 @@ impl TokenSecrets {
         Ok(desired)
     }
 
-    async fn live_account(&self, key: &Key) -> Result<Option<ServiceAccount>, Error> {
+    async fn fetch_account(&self, key: &Key) -> Result<Option<ServiceAccount>, Error> {
         // The annotation may hold any text, and the client does not escape it.
-        let is_name = key.name.starts_with(|c: char| c.is_ascii_alphanumeric())
+        let is_valid_name = key.name.starts_with(|c: char| c.is_ascii_alphanumeric())
             && key.name.len() <= meta::LONGEST_NAME
             && key.name.chars().all(|c| c.is_ascii_alphanumeric() || "-.".contains(c));
-        if !is_name {
+        if !is_valid_name {
             return Ok(None);
         }
-        let found = self.context.api_in::<ServiceAccount>(&key.namespace).get(&key.name).await;
-        unless_absent(&key.name, found).doing(|| format!("get service account {key}"))
+        let response = self.context.api_in::<ServiceAccount>(&key.namespace).get(&key.name).await;
+        ignore_missing_object(&key.name, response).doing(|| format!("get service account {key}"))
     }
 
     /// Removes a deleted Secret from the `secrets` of its account.
-    async fn remove_reference(&self, task: &Task) -> Result<(), Error> {
-        let Task { secret, account: key, .. } = task;
-        let account = self.live_account(key).await?.filter(|account| task.concerns(account));
+    async fn remove_secret_from_account(&self, task: &TokenSecretKey) -> Result<(), Error> {
+        let TokenSecretKey { secret, account: key, .. } = task;
+        let account = self.fetch_account(key).await?.filter(|account| task.belongs_to(account));
         let Some(mut account) = account else { return Ok(()) };
         let listed = account.secrets.get_or_insert_default();
-        if listed.extract_if(.., |one| one.name.as_ref() == Some(&secret.name)).count() > 0 {
+        if listed.extract_if(.., |reference| reference.name.as_ref() == Some(&secret.name)).count()
+            > 0
+        {
             let api = self.context.api_in::<ServiceAccount>(&key.namespace);
             let written = api.replace(&key.name, &PostParams::default(), &account).await;
             written.doing(|| format!("update service account {key}"))?;
@@ -226,7 +243,7 @@ mod tests {
         let account: ServiceAccount = typed(json!({ "metadata": { "uid": "u" } }));
         let concerned = ["", "u", "old"].map(|uid| {
             let secret = typed(json!({ "metadata": { "annotations": { ACCOUNT_UID: uid } } }));
-            Task::of(&Arc::new(secret)).concerns(&account)
+            TokenSecretKey::from_secret(&Arc::new(secret)).belongs_to(&account)
         });
         assert_eq!(concerned, [true, true, false]);
     }
@@ -258,7 +275,8 @@ mod tests {
             ("immutable", immutable, ["Warn", "Delete"]),
         ] {
             for (account, expected) in [Some(&account), None].into_iter().zip(expected) {
-                let planned = format!("{:?}", plan(&secret, account, "ca", at(50), at(100)));
+                let planned =
+                    format!("{:?}", plan_token_secret(&secret, account, "ca", at(50), at(100)));
                 assert!(planned.starts_with(expected), "{name}: {planned}");
             }
         }

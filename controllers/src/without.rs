@@ -10,10 +10,10 @@ const NONE: &str = "none";
 
 /// A controller's name, as kube-controller-manager has it without `-controller`, and its
 /// aliases: each `Controller::NAME` that does its work, and upstream's older name.
-type Names = (&'static str, &'static [&'static str]);
+type NameAndAliases = (&'static str, &'static [&'static str]);
 
 /// The controllers that kube-controller-manager runs without further flags.
-const USUAL: &[Names] = &[
+const DEFAULT_MANAGER_CONTROLLERS: &[NameAndAliases] = &[
     ("certificatesigningrequest-cleaner", &["signing-request-expiry", "csrcleaner"]),
     ("cronjob", &[]),
     ("daemonset", &[]),
@@ -42,7 +42,7 @@ const USUAL: &[Names] = &[
 ];
 
 /// The controllers that it lacks, or runs only on request. They are left out only by name.
-const OTHERS: &[Names] = &[
+const OTHER_CONTROLLERS: &[NameAndAliases] = &[
     ("event-expiry", &[]),
     ("gateway", &[]),
     ("ingress-ca", &[]),
@@ -75,8 +75,8 @@ impl Without {
 
     /// Whether the controller with this name or alias is left out.
     pub fn controller(&self, name: &str) -> bool {
-        (self.manager() && find(USUAL, name).is_some())
-            || controller_name(name).is_some_and(|name| self.0.contains(name))
+        (self.manager() && find_controller_name(DEFAULT_MANAGER_CONTROLLERS, name).is_some())
+            || canonical_controller_name(name).is_some_and(|name| self.0.contains(name))
     }
 
     /// These parts, and all that kube-controller-manager does.
@@ -101,7 +101,9 @@ impl FromStr for Without {
                 "" | NONE => continue,
                 SCHEDULER | "kube-scheduler" => SCHEDULER,
                 CONTROLLERS | "kube-controller-manager" => CONTROLLERS,
-                name => controller_name(name).ok_or_else(|| unknown(name))?,
+                name => {
+                    canonical_controller_name(name).ok_or_else(|| unknown_part_message(name))?
+                }
             });
         }
         Ok(Self(parts))
@@ -115,24 +117,28 @@ impl fmt::Display for Without {
     }
 }
 
-pub(crate) fn controller_name(alias: &str) -> Option<&'static str> {
-    find(USUAL, alias).or_else(|| find(OTHERS, alias))
+pub(crate) fn canonical_controller_name(alias: &str) -> Option<&'static str> {
+    find_controller_name(DEFAULT_MANAGER_CONTROLLERS, alias)
+        .or_else(|| find_controller_name(OTHER_CONTROLLERS, alias))
 }
 
 /// Case and inner dashes do not count: upstream has both `nodeipam` and `node-ipam-controller`.
-fn find(table: &[Names], given: &str) -> Option<&'static str> {
+fn find_controller_name(table: &[NameAndAliases], given: &str) -> Option<&'static str> {
     // In upstream's `--controllers`, a leading dash negates.
     if given.starts_with('-') {
         return None;
     }
     let given = given.trim_end_matches("-controller").replace('-', "");
     let is_given = |name: &&str| name.replace('-', "").eq_ignore_ascii_case(&given);
-    let found = table.iter().find(|(name, aliases)| is_given(name) || aliases.iter().any(is_given));
-    found.map(|names| names.0)
+    let entry = table.iter().find(|(name, aliases)| is_given(name) || aliases.iter().any(is_given));
+    entry.map(|names| names.0)
 }
 
-fn unknown(name: &str) -> String {
-    let known = Vec::from_iter(USUAL.iter().chain(OTHERS).map(|names| names.0)).join(", ");
+fn unknown_part_message(name: &str) -> String {
+    let known = Vec::from_iter(
+        DEFAULT_MANAGER_CONTROLLERS.iter().chain(OTHER_CONTROLLERS).map(|names| names.0),
+    )
+    .join(", ");
     format!(
         "{name:?} is no part that can be left out; use {SCHEDULER}, {CONTROLLERS}, {NONE}, or single controllers: {known}"
     )

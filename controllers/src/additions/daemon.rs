@@ -26,42 +26,42 @@ use crate::framework::runner::Next;
 
 /// Time that the pods stay after their last use: they remove their entries from
 /// statuses, and an object that is deleted and created again finds them running.
-const LINGER: Duration = Duration::from_secs(5);
+const UNUSED_DELETION_DELAY: Duration = Duration::from_secs(5);
 
 /// Annotation of the pod template with the releases in the cluster. A pod runs the program
 /// of its node's agent, so the pods are replaced when the last node has been upgraded.
-const VERSIONS: &str = "skiff.dev/versions";
+const VERSIONS_ANNOTATION: &str = "skiff.dev/versions";
 
 /// Annotation of the pod template with the uid of the ServiceAccount. Tokens end with their
 /// account, and agents renew them only after most of an hour, so a new account needs new pods.
-const ACCOUNT: &str = "skiff.dev/account-uid";
+const ACCOUNT_UID_ANNOTATION: &str = "skiff.dev/account-uid";
 
 /// Fields of a pod's spec that decide its nodes. Apply would replace their lists whole.
-const PLACEMENT: [&str; 3] = ["affinity", "nodeSelector", "tolerations"];
+const PLACEMENT_FIELDS: [&str; 3] = ["affinity", "nodeSelector", "tolerations"];
 
 /// The fields of [`PLACEMENT`] that differ from Skiff's template. Removed ones are null.
-type Placement = Map<String, Value>;
+type PlacementOverrides = Map<String, Value>;
 
 /// One DaemonSet and the ServiceAccount of its name, to which the API server binds a role.
-pub(crate) struct Daemon {
+pub(crate) struct ManagedDaemonSet {
     name: &'static str,
-    objects: fn() -> Objects,
+    objects: fn() -> DaemonObjects,
     context: Context,
     unused_since: Mutex<Option<Instant>>,
 }
 
 /// The objects in which the daemons differ.
-pub(crate) struct Objects {
+pub(crate) struct DaemonObjects {
     pub(crate) template: Value,
     /// Created once, before the pods.
     pub(crate) secret: Option<Value>,
 }
 
-impl Daemon {
+impl ManagedDaemonSet {
     /// Queues `name` whenever [`Self::ensure`] may have work.
     pub(crate) fn new(
         name: &'static str,
-        objects: fn() -> Objects,
+        objects: fn() -> DaemonObjects,
         context: &Context,
         queue: &Queue<&'static str>,
     ) -> Self {
@@ -75,13 +75,13 @@ impl Daemon {
             (meta::name(&new?.metadata) == NAMESPACE).then_some(name)
         });
         queue.watches(&context.caches.nodes, move |old, new| {
-            let [old, new] = [old, new].map(|node| version(node?));
+            let [old, new] = [old, new].map(|node| agent_version(node?));
             (old != new).then_some(name)
         });
         Self { name, objects, context: context.clone(), unused_since: Mutex::default() }
     }
 
-    pub(crate) fn observed(&self) -> Option<Arc<DaemonSet>> {
+    pub(crate) fn cached_daemon_set(&self) -> Option<Arc<DaemonSet>> {
         self.context.caches.daemon_sets.get(&Key::new(NAMESPACE, self.name))
     }
 
@@ -94,9 +94,9 @@ impl Daemon {
         };
         let name = self.name;
         let caches = &self.context.caches;
-        let observed = self.observed();
-        if let Some(set) = &observed {
-            self.save_placement(set).await?;
+        let observed = self.cached_daemon_set();
+        if let Some(daemon_set) = &observed {
+            self.save_placement(daemon_set).await?;
         }
         match (unused_for, observed.as_deref()) {
             (None, observed) => {
@@ -106,47 +106,49 @@ impl Daemon {
                     return Ok(Next::OnChange);
                 };
                 let account = meta::uid(&account.metadata);
-                let versions = versions(&caches.nodes.all());
-                if observed.is_none_or(|set| is_outdated(set, &versions, account)) {
-                    self.apply(observed, &versions, account).await?;
+                let versions = distinct_agent_versions(&caches.nodes.all());
+                if observed.is_none_or(|daemon_set| is_outdated(daemon_set, &versions, account)) {
+                    self.apply_daemon_set(observed, &versions, account).await?;
                 }
             }
             (Some(_), None) => {}
-            (Some(time), _) if time < LINGER => return Ok(Some(LINGER.saturating_sub(time)).into()),
-            (Some(_), Some(set)) => {
-                let params =
-                    DeleteParams::background().preconditions(meta::unchanged(&set.metadata));
-                let sets = self.api("apps", "daemonsets");
-                ignore_not_found(sets.delete(name, &params).await)
+            (Some(time), _) if time < UNUSED_DELETION_DELAY => {
+                return Ok(Some(UNUSED_DELETION_DELAY.saturating_sub(time)).into());
+            }
+            (Some(_), Some(daemon_set)) => {
+                let params = DeleteParams::background()
+                    .preconditions(meta::unchanged_preconditions(&daemon_set.metadata));
+                let api = self.untyped_api("apps", "daemonsets");
+                ignore_not_found(api.delete(name, &params).await)
                     .doing(|| format!("delete daemon set {NAMESPACE}/{name}"))?;
             }
         }
         Ok(Next::OnChange)
     }
 
-    async fn apply(
+    async fn apply_daemon_set(
         &self,
         observed: Option<&DaemonSet>,
         versions: &str,
         account: &str,
     ) -> Result<(), Error> {
         let name = self.name;
-        let Objects { mut template, secret } = (self.objects)();
+        let DaemonObjects { mut template, secret } = (self.objects)();
         if let Some(secret) = secret {
             self.ensure_exists("secrets", secret).await?;
         }
         let placement = match observed {
-            Some(set) => placement(set, &template),
+            Some(daemon_set) => placement_overrides(daemon_set, &template),
             // Without a revision, the apply would undo what was edited since the set's creation.
-            None if self.exists().await? => return Ok(()),
-            None => self.saved_placement().await?,
+            None if self.exists_on_server().await? => return Ok(()),
+            None => self.fetch_saved_placement().await?,
         };
         for (field, value) in
-            PLACEMENT.into_iter().filter_map(|field| Some((field, placement.get(field)?)))
+            PLACEMENT_FIELDS.into_iter().filter_map(|field| Some((field, placement.get(field)?)))
         {
             template.put(&["spec", field], value.clone());
         }
-        let mut set = daemon_set(name, template, versions, account);
+        let mut set = daemon_set_manifest(name, template, versions, account);
         // The revision protects a placement that the cache does not show yet.
         if let Some(revision) = observed.and_then(|set| set.metadata.resource_version.as_deref()) {
             set.put(&["metadata", "resourceVersion"], revision);
@@ -154,36 +156,36 @@ impl Daemon {
         // Apply keeps what users have added, such as limits.
         let params = PatchParams::apply(name).force();
         let applied =
-            self.api("apps", "daemonsets").patch(name, &params, &Patch::Apply(&set)).await;
+            self.untyped_api("apps", "daemonsets").patch(name, &params, &Patch::Apply(&set)).await;
         applied.map(drop).doing(|| format!("apply daemon set {NAMESPACE}/{name}"))
     }
 
     /// Asks the server, since the cache may lack a set that the last pass has created.
-    async fn exists(&self) -> Result<bool, Error> {
-        let set = self.api("apps", "daemonsets").get_opt(self.name).await;
+    async fn exists_on_server(&self) -> Result<bool, Error> {
+        let set = self.untyped_api("apps", "daemonsets").get_opt(self.name).await;
         Ok(set.doing(|| format!("get daemon set {NAMESPACE}/{}", self.name))?.is_some())
     }
 
-    fn placement_key(&self) -> String {
+    fn placement_annotation_key(&self) -> String {
         format!("skiff.dev/{}-placement", self.name)
     }
 
-    async fn save_placement(&self, set: &DaemonSet) -> Result<(), Error> {
-        let key = self.placement_key();
-        let placement = placement(set, &(self.objects)().template);
+    async fn save_placement(&self, daemon_set: &DaemonSet) -> Result<(), Error> {
+        let key = self.placement_annotation_key();
+        let placement = placement_overrides(daemon_set, &(self.objects)().template);
         let desired = (!placement.is_empty()).then(|| Value::Object(placement).to_string());
         let namespace = self.context.caches.namespaces.get(&Key::new("", NAMESPACE));
-        if namespace.as_ref().and_then(|it| meta::annotation(&it.metadata, &key))
-            == desired.as_deref()
-        {
+        let saved =
+            namespace.as_ref().and_then(|namespace| meta::annotation(&namespace.metadata, &key));
+        if saved == desired.as_deref() {
             return Ok(());
         }
         self.annotate_namespace(&key, desired.as_deref()).await
     }
 
     /// Asks the server, since the cache may lack the last change.
-    async fn saved_placement(&self) -> Result<Placement, Error> {
-        let key = self.placement_key();
+    async fn fetch_saved_placement(&self) -> Result<PlacementOverrides, Error> {
+        let key = self.placement_annotation_key();
         let api = self.context.api::<Namespace>();
         let namespace = api.get(NAMESPACE).await.doing(|| format!("get namespace {NAMESPACE}"))?;
         let saved = meta::annotation(&namespace.metadata, &key).unwrap_or("{}");
@@ -205,25 +207,27 @@ impl Daemon {
     }
 
     async fn ensure_exists(&self, plural: &str, object: Value) -> Result<(), Error> {
-        match self.api("", plural).create(&PostParams::default(), &object).await {
+        match self.untyped_api("", plural).create(&PostParams::default(), &object).await {
             Err(err) if is_already_exists(&err) => Ok(()),
-            made => made.map(drop).doing(|| format!("create {plural} {NAMESPACE}/{}", self.name)),
+            created => {
+                created.map(drop).doing(|| format!("create {plural} {NAMESPACE}/{}", self.name))
+            }
         }
     }
 
-    fn api(&self, group: &str, plural: &str) -> Api<Value> {
+    fn untyped_api(&self, group: &str, plural: &str) -> Api<Value> {
         Api::of_resource(self.context.client.clone(), group, "v1", plural, NAMESPACE)
     }
 }
 
 /// An environment variable with a field of the pod.
-pub(crate) fn from_field(name: &str, path: &str) -> Value {
+pub(crate) fn env_var_from_field(name: &str, path: &str) -> Value {
     json!({"name": name, "valueFrom": {"fieldRef": {"fieldPath": path}}})
 }
 
 /// A container that runs `skiff COMMAND`. It declares no port, since the scheduler would then
 /// keep its successor off the node.
-pub(crate) fn container(command: &str, env: Value, capabilities: &[&str]) -> Value {
+pub(crate) fn skiff_container(command: &str, env: Value, capabilities: &[&str]) -> Value {
     json!({
         "name": command,
         "image": IMAGE,
@@ -240,7 +244,7 @@ pub(crate) fn container(command: &str, env: Value, capabilities: &[&str]) -> Val
 }
 
 /// A pod in the host's network, for all real nodes that meet `requirement`.
-pub(crate) fn template(name: &str, container: Value, requirement: Option<Value>) -> Value {
+pub(crate) fn pod_template(name: &str, container: Value, requirement: Option<Value>) -> Value {
     let mut required = vec![json!({"key": HOLLOW, "operator": "DoesNotExist"})];
     required.extend(requirement);
     let nodes = json!({"nodeSelectorTerms": [{"matchExpressions": required}]});
@@ -260,9 +264,9 @@ pub(crate) fn template(name: &str, container: Value, requirement: Option<Value>)
 }
 
 /// A new pod starts beside the old one, and takes its sockets over.
-fn daemon_set(name: &str, mut template: Value, versions: &str, account: &str) -> Value {
-    template.put(&["metadata", "annotations", ACCOUNT], account);
-    template.put(&["metadata", "annotations", VERSIONS], versions);
+fn daemon_set_manifest(name: &str, mut template: Value, versions: &str, account: &str) -> Value {
+    template.put(&["metadata", "annotations", ACCOUNT_UID_ANNOTATION], account);
+    template.put(&["metadata", "annotations", VERSIONS_ANNOTATION], versions);
     json!({
         "apiVersion": "apps/v1",
         "kind": "DaemonSet",
@@ -278,14 +282,15 @@ fn daemon_set(name: &str, mut template: Value, versions: &str, account: &str) ->
     })
 }
 
-fn placement(set: &DaemonSet, template: &Value) -> Placement {
-    let observed = json!(set.spec.as_ref().and_then(|spec| spec.template.spec.as_ref()));
-    let changed = PLACEMENT.into_iter().filter(|field| observed[field] != template["spec"][field]);
+fn placement_overrides(daemon_set: &DaemonSet, template: &Value) -> PlacementOverrides {
+    let observed = json!(daemon_set.spec.as_ref().and_then(|spec| spec.template.spec.as_ref()));
+    let changed =
+        PLACEMENT_FIELDS.into_iter().filter(|field| observed[field] != template["spec"][field]);
     changed.map(|field| (field.to_owned(), observed[field].clone())).collect()
 }
 
 /// The release of a node's agent. Hollow nodes run no program.
-fn version(node: &Node) -> Option<&str> {
+fn agent_version(node: &Node) -> Option<&str> {
     if is_hollow(node) {
         return None;
     }
@@ -293,21 +298,23 @@ fn version(node: &Node) -> Option<&str> {
 }
 
 /// The distinct releases of the nodes.
-fn versions(nodes: &[Arc<Node>]) -> String {
-    let versions = nodes.iter().filter_map(|node| version(node));
+fn distinct_agent_versions(nodes: &[Arc<Node>]) -> String {
+    let versions = nodes.iter().filter_map(|node| agent_version(node));
     let versions: BTreeSet<&str> = versions.filter(|version| version.contains("skiff")).collect();
     Vec::from_iter(versions).join(",")
 }
 
 /// Whether a release or the account for which the DaemonSet was written has left the cluster.
-fn is_outdated(set: &DaemonSet, versions: &str, account: &str) -> bool {
+fn is_outdated(daemon_set: &DaemonSet, versions: &str, account: &str) -> bool {
     let is_gone = |written: &str| versions.split(',').all(|version| version != written);
-    annotation(set, VERSIONS).is_none_or(|written| written.split(',').any(is_gone))
-        || annotation(set, ACCOUNT).is_some_and(|written| written != account)
+    template_annotation(daemon_set, VERSIONS_ANNOTATION)
+        .is_none_or(|written| written.split(',').any(is_gone))
+        || template_annotation(daemon_set, ACCOUNT_UID_ANNOTATION)
+            .is_some_and(|written| written != account)
 }
 
-fn annotation<'a>(set: &'a DaemonSet, key: &str) -> Option<&'a String> {
-    set.spec.as_ref()?.template.metadata.as_ref()?.annotations.as_ref()?.get(key)
+fn template_annotation<'a>(daemon_set: &'a DaemonSet, key: &str) -> Option<&'a String> {
+    daemon_set.spec.as_ref()?.template.metadata.as_ref()?.annotations.as_ref()?.get(key)
 }
 
 #[cfg(test)]
@@ -325,7 +332,7 @@ mod tests {
             ("1.a,1.b", "1.b,1.c", true),
         ] {
             let set: DaemonSet =
-                serde_json::from_value(daemon_set("d", json!({}), written, "a")).unwrap();
+                serde_json::from_value(daemon_set_manifest("d", json!({}), written, "a")).unwrap();
             assert_eq!(is_outdated(&set, versions, "a"), expected, "{written} to {versions}");
         }
     }

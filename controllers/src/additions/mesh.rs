@@ -10,7 +10,7 @@ use serde_json::json;
 use skiff_api::mesh::{CONDITION, LABEL, METRICS_PORT, NAME, NAMESPACE, RUNNING, is_wanted};
 use skiff_api::untyped::Place as _;
 
-use crate::additions::daemon::{self, Daemon, from_field};
+use crate::additions::daemon::{self, ManagedDaemonSet, env_var_from_field};
 use crate::framework::cache::Cache;
 use crate::framework::context::Context;
 use crate::framework::error::Error;
@@ -22,41 +22,43 @@ use crate::framework::runner::{Controller, Next};
 /// Longest time that a replaced process serves its open connections.
 const DRAIN_SECONDS: u32 = 3600;
 
-pub(crate) struct Mesh {
+pub(crate) struct MeshController {
     context: Context,
-    daemon: Daemon,
+    daemon: ManagedDaemonSet,
 }
 
-impl Mesh {
+impl MeshController {
     /// The controller and its queue, which has one key.
     pub(crate) fn new(context: &Context) -> (Arc<Self>, Queue<&'static str>) {
         let queue = Queue::new();
         let namespaces = context.caches.namespaces.clone();
         queue.watches(&namespaces, |old, new| {
             let [old, new] = [old, new].map(|namespace| {
-                namespace.map(|it| (label(it), is_announced(it))).unwrap_or_default()
+                namespace
+                    .map(|namespace| (mesh_label(namespace), has_running_annotation(namespace)))
+                    .unwrap_or_default()
             });
             (old != new).then_some(NAME)
         });
         queue.watches(&context.caches.pods, move |old, new| {
             let [old, new] =
-                [old, new].map(|pod| pod.is_some_and(|it| needs_mesh(it, &namespaces)));
+                [old, new].map(|pod| pod.is_some_and(|pod| needs_mesh(pod, &namespaces)));
             (old != new).then_some(NAME)
         });
-        let daemon = Daemon::new(NAME, objects, context, &queue);
+        let daemon = ManagedDaemonSet::new(NAME, mesh_daemon_objects, context, &queue);
         (Arc::new(Self { context: context.clone(), daemon }), queue)
     }
 
-    async fn announce(&self, is_running: bool) -> Result<(), Error> {
+    async fn ensure_running_annotation(&self, is_running: bool) -> Result<(), Error> {
         let observed = self.context.caches.namespaces.get(&Key::new("", NAMESPACE));
-        if observed.is_some_and(|namespace| is_announced(&namespace)) == is_running {
+        if observed.is_some_and(|namespace| has_running_annotation(&namespace)) == is_running {
             return Ok(());
         }
         self.daemon.annotate_namespace(RUNNING, is_running.then_some("true")).await
     }
 }
 
-impl Controller for Mesh {
+impl Controller for MeshController {
     type Key = &'static str;
     const NAME: &'static str = "mesh";
 
@@ -64,7 +66,8 @@ impl Controller for Mesh {
         let caches = &self.context.caches;
         let is_used = caches.pods.all().iter().any(|pod| needs_mesh(pod, &caches.namespaces));
         // First, so that the gateway knows of the mesh before any member runs.
-        self.announce(is_used || self.daemon.observed().is_some()).await?;
+        self.ensure_running_annotation(is_used || self.daemon.cached_daemon_set().is_some())
+            .await?;
         self.daemon.ensure(is_used).await
     }
 }
@@ -73,28 +76,28 @@ impl Controller for Mesh {
 fn needs_mesh(pod: &Pod, namespaces: &Cache<Namespace>) -> bool {
     let namespace = namespaces.get(&Key::new("", meta::namespace(&pod.metadata)));
     !pods::is_terminal(pod)
-        && (is_wanted(pod, namespace.as_deref().and_then(label))
+        && (is_wanted(pod, namespace.as_deref().and_then(mesh_label))
             || pods::condition(pod, CONDITION).is_some())
 }
 
-fn label(namespace: &Namespace) -> Option<&str> {
+fn mesh_label(namespace: &Namespace) -> Option<&str> {
     meta::label(&namespace.metadata, LABEL)
 }
 
-fn is_announced(namespace: &Namespace) -> bool {
+fn has_running_annotation(namespace: &Namespace) -> bool {
     meta::annotation(&namespace.metadata, RUNNING).is_some()
 }
 
 /// The pod has no volume, because the agent mounts its socket by itself.
-fn objects() -> daemon::Objects {
+fn mesh_daemon_objects() -> daemon::DaemonObjects {
     let env = json!([
-        from_field("SKIFF_POD_NAME", "metadata.name"),
-        from_field("SKIFF_NODE_NAME", "spec.nodeName"),
-        from_field("SKIFF_MESH_ADDRESS", "status.hostIPs"),
+        env_var_from_field("SKIFF_POD_NAME", "metadata.name"),
+        env_var_from_field("SKIFF_NODE_NAME", "spec.nodeName"),
+        env_var_from_field("SKIFF_MESH_ADDRESS", "status.hostIPs"),
     ]);
     // To enter the pods' network namespaces, and to bind their clients' addresses there.
-    let container = daemon::container("mesh", env, &["SYS_ADMIN", "NET_ADMIN"]);
-    let mut template = daemon::template(NAME, container, None);
+    let container = daemon::skiff_container("mesh", env, &["SYS_ADMIN", "NET_ADMIN"]);
+    let mut template = daemon::pod_template(NAME, container, None);
     let security =
         json!({"appArmorProfile": {"type": "Unconfined"}, "seLinuxOptions": {"type": "spc_t"}});
     template.put(&["spec", "securityContext"], security);
@@ -105,5 +108,5 @@ fn objects() -> daemon::Objects {
     let scrape =
         json!({"prometheus.io/scrape": "true", "prometheus.io/port": METRICS_PORT.to_string()});
     template.put(&["metadata", "annotations"], scrape);
-    daemon::Objects { template, secret: None }
+    daemon::DaemonObjects { template, secret: None }
 }

@@ -13,11 +13,11 @@ use crate::framework::meta;
 use crate::framework::pods;
 
 /// Label of a node: its failure zone.
-pub(super) const ZONE: &str = "topology.kubernetes.io/zone";
+pub(super) const ZONE_LABEL: &str = "topology.kubernetes.io/zone";
 
 /// A port of a backend, by the name of the service's port.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(crate) struct Port {
+pub(crate) struct BackendPort {
     /// Name of the service's port; empty for an only port without name.
     pub(crate) name: String,
     /// `TCP`, `UDP` or `SCTP`.
@@ -32,7 +32,7 @@ pub(crate) struct Port {
 pub(crate) struct Backend {
     pub(crate) addresses: Vec<(Family, String)>,
     /// Its ports, sorted.
-    pub(crate) ports: Vec<Port>,
+    pub(crate) ports: Vec<BackendPort>,
     /// Whether its probes pass.
     pub(crate) serving: bool,
     /// The last transition of its condition `Ready`.
@@ -53,14 +53,13 @@ pub(crate) struct Backend {
 impl Backend {
     /// Whether new connections may go there.
     pub(crate) fn is_ready(&self, service: &Service) -> bool {
-        publishes_not_ready(service) || (self.serving && !self.terminating)
+        publishes_not_ready_addresses(service) || (self.serving && !self.terminating)
     }
 
+    /// Returns the pod's address in this IP family, if the pod has such an address.
     pub(crate) fn address(&self, family: Family) -> Option<&str> {
-        self.addresses
-            .iter()
-            .find(|(known, _)| *known == family)
-            .map(|(_, address)| address.as_str())
+        let (_, address) = self.addresses.iter().find(|(candidate, _)| *candidate == family)?;
+        Some(address.as_str())
     }
 }
 
@@ -69,39 +68,46 @@ impl Backend {
 pub(crate) fn plan_backends(
     service: &Service,
     pods: &[Arc<Pod>],
-    node: impl Fn(&str) -> Option<Arc<Node>>,
+    find_node: impl Fn(&str) -> Option<Arc<Node>>,
 ) -> Vec<Backend> {
-    pods.iter().filter_map(|pod| backend(service, pod, &node)).collect()
+    pods.iter().filter_map(|pod| backend_for_pod(service, pod, &find_node)).collect()
 }
 
-fn backend(
+/// Converts one pod into a backend. Returns `None` if the pod cannot receive traffic, because it
+/// has finished or has no IP address yet.
+fn backend_for_pod(
     service: &Service,
     pod: &Pod,
-    node: impl Fn(&str) -> Option<Arc<Node>>,
+    find_node: impl Fn(&str) -> Option<Arc<Node>>,
 ) -> Option<Backend> {
     if pods::is_terminal(pod) {
         return None;
     }
-    let addresses = addresses(pod);
+    let addresses = pod_addresses(pod);
     if addresses.is_empty() {
         return None;
     }
     let spec = pod.spec.as_ref()?;
+
+    // The pod's host name is published only if the pod's `subdomain` is the Service's name.
     let in_subdomain = spec.subdomain.is_some() && spec.subdomain == service.metadata.name;
-    let node_name = spec.node_name.clone();
-    let zone = node_name
-        .as_deref()
-        .and_then(node)
-        .and_then(|node| meta::labels(&node.metadata).get(ZONE).cloned());
+    let hostname = spec.hostname.clone().filter(|hostname| in_subdomain && !hostname.is_empty());
+
+    // The zone is not a field of the pod. It is a label of the pod's node.
+    let node = spec.node_name.as_deref().and_then(find_node);
+    let zone = node.and_then(|node| meta::labels(&node.metadata).get(ZONE_LABEL).cloned());
+
+    let ready_condition = skiff_api::pod::condition(pod, "Ready");
+    let last_transition = ready_condition.and_then(|ready| ready.last_transition_time.as_ref());
+
     Some(Backend {
         addresses,
-        ports: ports(service, pod),
+        ports: resolve_service_ports(service, pod),
         serving: pods::is_ready(pod),
-        readiness_changed: skiff_api::pod::condition(pod, "Ready")
-            .and_then(|ready| Some(ready.last_transition_time.as_ref()?.0)),
+        readiness_changed: last_transition.map(|time| time.0),
         terminating: meta::is_deleting(&pod.metadata),
-        hostname: spec.hostname.clone().filter(|hostname| in_subdomain && !hostname.is_empty()),
-        node: node_name,
+        hostname,
+        node: spec.node_name.clone(),
         zone,
         hints: None,
         target: ObjectReference {
@@ -114,76 +120,96 @@ fn backend(
     })
 }
 
-fn family_of(address: &str) -> Option<Family> {
+fn ip_family_of(address: &str) -> Option<Family> {
     address.parse::<IpAddr>().ok().map(Family::of)
 }
 
-fn addresses(pod: &Pod) -> Vec<(Family, String)> {
+/// Returns the pod's valid IP addresses, each with its IP family.
+fn pod_addresses(pod: &Pod) -> Vec<(Family, String)> {
     let Some(status) = &pod.status else { return Vec::new() };
-    let all: Vec<&str> = match &status.pod_ips {
-        Some(ips) if !ips.is_empty() => ips.iter().map(|ip| ip.ip.as_str()).collect(),
+
+    // Prefer the list `podIPs`, because `podIP` contains only the pod's first address.
+    let ips: Vec<&str> = match &status.pod_ips {
+        Some(entries) if !entries.is_empty() => {
+            entries.iter().map(|entry| entry.ip.as_str()).collect()
+        }
         _ => status.pod_ip.iter().map(String::as_str).collect(),
     };
-    all.into_iter().filter_map(|ip| family_of(ip).map(|family| (family, ip.to_owned()))).collect()
+
+    let mut addresses = Vec::new();
+    for ip in ips {
+        if let Some(family) = ip_family_of(ip) {
+            addresses.push((family, ip.to_owned()));
+        }
+    }
+    addresses
 }
 
 /// The service's ports on this pod. A named target port may have another number on
 /// each pod; a pod without that name lacks the port.
-fn ports(service: &Service, pod: &Pod) -> Vec<Port> {
-    let wanted = service.spec.iter().flat_map(|spec| spec.ports.iter().flatten());
-    let mut ports: Vec<Port> = wanted
-        .filter_map(|port| {
-            Some(Port {
-                name: port.name.clone().unwrap_or_default(),
-                protocol: protocol(port.protocol.as_deref()).to_owned(),
-                number: target_port(port, pod)?,
-                app_protocol: port.app_protocol.clone(),
-            })
-        })
-        .collect();
+fn resolve_service_ports(service: &Service, pod: &Pod) -> Vec<BackendPort> {
+    let service_ports = service.spec.iter().flat_map(|spec| spec.ports.iter().flatten());
+
+    let mut ports = Vec::new();
+    for service_port in service_ports {
+        let Some(number) = resolve_target_port(service_port, pod) else { continue };
+        ports.push(BackendPort {
+            name: service_port.name.clone().unwrap_or_default(),
+            protocol: protocol_or_tcp(service_port.protocol.as_deref()).to_owned(),
+            number,
+            app_protocol: service_port.app_protocol.clone(),
+        });
+    }
     ports.sort();
     ports
 }
 
-fn target_port(port: &ServicePort, pod: &Pod) -> Option<i32> {
-    match &port.target_port {
-        None => Some(port.port),
-        Some(IntOrString::Int(0)) => Some(port.port),
+/// Returns the port number on `pod` that receives the traffic for `service_port`. Returns `None`
+/// if the `targetPort` is a name that the pod does not define.
+fn resolve_target_port(service_port: &ServicePort, pod: &Pod) -> Option<i32> {
+    match &service_port.target_port {
+        // Without a `targetPort`, the pod uses the same port number as the Service.
+        None | Some(IntOrString::Int(0)) => Some(service_port.port),
         Some(IntOrString::Int(number)) => Some(*number),
         Some(IntOrString::String(name)) => {
-            let spec = pod.spec.as_ref()?;
-            let sidecars = spec.init_containers.iter().flatten();
-            let sidecars = sidecars.filter(|container| pods::is_sidecar(container));
-            let mut ports = spec
-                .containers
-                .iter()
-                .chain(sidecars)
-                .flat_map(|container| container.ports.iter().flatten());
-            let matches = |known: &&ContainerPort| {
-                known.name.as_ref() == Some(name)
-                    && protocol(known.protocol.as_deref()) == protocol(port.protocol.as_deref())
-            };
-            ports.find(matches).map(|known| known.container_port)
+            let protocol = protocol_or_tcp(service_port.protocol.as_deref());
+            let container_port = find_named_port(pod, name, protocol)?;
+            Some(container_port.container_port)
         }
     }
 }
 
-fn protocol(protocol: Option<&str>) -> &str {
+/// Finds the port with this name and protocol in the pod's main containers or sidecars.
+fn find_named_port<'a>(pod: &'a Pod, name: &str, protocol: &str) -> Option<&'a ContainerPort> {
+    let spec = pod.spec.as_ref()?;
+    let init_containers = spec.init_containers.iter().flatten();
+    let sidecars = init_containers.filter(|container| pods::is_sidecar(container));
+    let containers = spec.containers.iter().chain(sidecars);
+
+    let mut ports = containers.flat_map(|container| container.ports.iter().flatten());
+    ports.find(|port| {
+        port.name.as_deref() == Some(name) && protocol_or_tcp(port.protocol.as_deref()) == protocol
+    })
+}
+
+/// Returns a port's protocol, or the default `TCP` if the port specifies no protocol.
+fn protocol_or_tcp(protocol: Option<&str>) -> &str {
     protocol.filter(|protocol| !protocol.is_empty()).unwrap_or("TCP")
 }
 
-pub(crate) fn families(service: &Service) -> Vec<Family> {
+pub(crate) fn service_ip_families(service: &Service) -> Vec<Family> {
     let Some(spec) = &service.spec else { return Vec::new() };
-    let named: Vec<Family> = spec
-        .ip_families
-        .iter()
-        .flatten()
-        .map(|family| if family == "IPv6" { Family::V6 } else { Family::V4 })
-        .collect();
-    if !named.is_empty() {
-        return named;
+
+    let family_names = spec.ip_families.iter().flatten();
+    let listed_families: Vec<Family> =
+        family_names.map(|name| if name == "IPv6" { Family::V6 } else { Family::V4 }).collect();
+    if !listed_families.is_empty() {
+        return listed_families;
     }
-    vec![spec.cluster_ip.as_deref().and_then(family_of).unwrap_or(Family::V4)]
+
+    // If the Service lists no `ipFamilies`, use the family of the cluster IP, or else IPv4.
+    let cluster_ip_family = spec.cluster_ip.as_deref().and_then(ip_family_of);
+    vec![cluster_ip_family.unwrap_or(Family::V4)]
 }
 
 /// Whether the service has no virtual address.
@@ -192,7 +218,7 @@ pub(crate) fn is_headless(service: &Service) -> bool {
 }
 
 /// Whether pods count as soon as they have an address, ready or not.
-pub(crate) fn publishes_not_ready(service: &Service) -> bool {
+pub(crate) fn publishes_not_ready_addresses(service: &Service) -> bool {
     service.spec.as_ref().and_then(|spec| spec.publish_not_ready_addresses).unwrap_or(false)
 }
 
@@ -203,7 +229,7 @@ mod tests {
     use super::*;
     use crate::endpoints::fixtures::{self, service};
 
-    fn with_named_port(number: i32) -> Pod {
+    fn pod_with_http_port(number: i32) -> Pod {
         let mut pod = fixtures::pod("a", "10.0.0.1");
         pod.spec = Some(PodSpec {
             containers: vec![Container {
@@ -223,19 +249,20 @@ mod tests {
     fn target_ports_are_resolved_per_pod() {
         let named = |name: &str| service(80, Some(IntOrString::String(name.into())));
         let cases = [
-            ("left out", service(80, None), with_named_port(8080), vec![80]),
+            ("left out", service(80, None), pod_with_http_port(8080), vec![80]),
             (
                 "a number",
                 service(80, Some(IntOrString::Int(9090))),
-                with_named_port(8080),
+                pod_with_http_port(8080),
                 vec![9090],
             ),
-            ("a name", named("http"), with_named_port(8080), vec![8080]),
-            ("a name on another pod", named("http"), with_named_port(8081), vec![8081]),
-            ("a missing name", named("grpc"), with_named_port(8080), vec![]),
+            ("a name", named("http"), pod_with_http_port(8080), vec![8080]),
+            ("a name on another pod", named("http"), pod_with_http_port(8081), vec![8081]),
+            ("a missing name", named("grpc"), pod_with_http_port(8080), vec![]),
         ];
         for (name, service, pod, expected) in cases {
-            let numbers: Vec<i32> = ports(&service, &pod).iter().map(|port| port.number).collect();
+            let numbers: Vec<i32> =
+                resolve_service_ports(&service, &pod).iter().map(|port| port.number).collect();
             assert_eq!(numbers, expected, "{name}");
         }
     }
@@ -255,7 +282,7 @@ mod tests {
         ];
         let pods: Vec<Arc<Pod>> = pods.into_iter().map(Arc::new).collect();
         let backends = plan_backends(&service, &pods, |_| None);
-        let seen: Vec<_> = backends
+        let readiness: Vec<_> = backends
             .iter()
             .map(|backend| {
                 (
@@ -265,6 +292,6 @@ mod tests {
                 )
             })
             .collect();
-        assert_eq!(seen, [("plain", true, true), ("deleting", false, true)]);
+        assert_eq!(readiness, [("plain", true, true), ("deleting", false, true)]);
     }
 }

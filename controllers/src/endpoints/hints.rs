@@ -13,68 +13,74 @@ use k8s_openapi::api::discovery::v1::{EndpointHints, ForNode, ForZone};
 use skiff_api::node::is_ready;
 use skiff_api::quantity::Quantity;
 
-use super::backend::{Backend, ZONE};
+use super::backend::{Backend, ZONE_LABEL};
 use crate::framework::context::Context;
 use crate::framework::meta::{self, Key};
 use crate::framework::queue::Queue;
 
 /// The annotations that ask for proportional hints; the older one takes precedence.
-const MODES: [&str; 2] =
+const TOPOLOGY_MODE_ANNOTATIONS: [&str; 2] =
     ["service.kubernetes.io/topology-aware-hints", "service.kubernetes.io/topology-mode"];
 
 /// Labels of nodes whose CPUs do not count.
-const CONTROL_PLANE: [&str; 2] =
+const CONTROL_PLANE_LABELS: [&str; 2] =
     ["node-role.kubernetes.io/control-plane", "node-role.kubernetes.io/master"];
 
 /// Highest expected load of an endpoint, in percent of an even share.
-const MOST_LOAD: u128 = 120;
+const MAX_LOAD_PERCENT: u128 = 120;
 
 /// Queues the Services with hints when the zone or the weight of a node changes.
 pub(super) fn watch_nodes(queue: &Queue<Key>, context: &Context) {
-    fn view(node: &Arc<Node>) -> impl PartialEq {
-        (zone(node), counts(node), cpu_milli(node))
+    fn fields_that_affect_hints(node: &Arc<Node>) -> impl PartialEq {
+        (node_zone(node), is_ready_worker_node(node), allocatable_cpu_milli(node))
     }
     let services = context.caches.services.clone();
     queue.watches(&context.caches.nodes, move |old, new| {
-        if old.map(view) == new.map(view) {
+        if old.map(fields_that_affect_hints) == new.map(fields_that_affect_hints) {
             return Vec::new();
         }
         (services.all().iter())
-            .filter(|service| is_auto(service) || distribution(service).is_some())
+            .filter(|service| {
+                has_auto_topology_mode(service) || traffic_distribution(service).is_some()
+            })
             .map(|service| Key::of(&service.metadata))
             .collect()
     });
 }
 
 /// Sets the hints of the ready backends.
-pub(super) fn add(
+pub(super) fn set_topology_hints(
     service: &Service,
     backends: &mut [Backend],
     nodes: impl FnOnce() -> Vec<Arc<Node>>,
 ) {
     let ready = backends.iter_mut().filter(|backend| backend.is_ready(service));
-    if is_auto(service) {
+    if has_auto_topology_mode(service) {
         let ready: Vec<_> = ready.collect();
-        let homes: Option<Vec<_>> = ready.iter().map(|backend| backend.zone.clone()).collect();
-        let zones = homes.and_then(|homes| plan_zones(homes, &zone_cpus(&nodes())?));
+        let backend_zones: Option<Vec<_>> =
+            ready.iter().map(|backend| backend.zone.clone()).collect();
+        let zones = backend_zones.and_then(|backend_zones| {
+            plan_zone_hints(backend_zones, &cpu_milli_by_zone(&nodes())?)
+        });
         for (backend, zone) in ready.into_iter().zip(zones.unwrap_or_default()) {
-            backend.hints = hints(Some(zone), None);
+            backend.hints = endpoint_hints(Some(zone), None);
         }
-    } else if let Some(distribution) = distribution(service) {
+    } else if let Some(distribution) = traffic_distribution(service) {
         for backend in ready {
             let node = backend.node.clone().filter(|_| distribution == "PreferSameNode");
-            backend.hints = hints(backend.zone.clone(), node);
+            backend.hints = endpoint_hints(backend.zone.clone(), node);
         }
     }
 }
 
 /// The zone to serve for each endpoint, given its own zone. An endpoint serves its own,
 /// unless another zone has too few. `None` if there are not enough for all zones.
-fn plan_zones(mut zones: Vec<String>, cpus: &BTreeMap<&str, u128>) -> Option<Vec<String>> {
+fn plan_zone_hints(mut zones: Vec<String>, cpus: &BTreeMap<&str, u128>) -> Option<Vec<String>> {
     let count = zones.len() as u128;
     let total = cpus.values().sum::<u128>();
-    let least = |cpu: u128| (count * cpu * 100).div_ceil(total * MOST_LOAD);
-    let mut lacking: BTreeMap<_, _> = cpus.iter().map(|(zone, cpu)| (*zone, least(*cpu))).collect();
+    let min_endpoints = |cpu: u128| (count * cpu * 100).div_ceil(total * MAX_LOAD_PERCENT);
+    let mut lacking: BTreeMap<_, _> =
+        cpus.iter().map(|(zone, cpu)| (*zone, min_endpoints(*cpu))).collect();
     if cpus.len() < 2 || lacking.values().sum::<u128>() > count {
         return None;
     }
@@ -93,38 +99,40 @@ fn plan_zones(mut zones: Vec<String>, cpus: &BTreeMap<&str, u128>) -> Option<Vec
 }
 
 /// The CPUs of each zone, all above zero. `None` if a node lacks its zone or its CPUs.
-fn zone_cpus(nodes: &[Arc<Node>]) -> Option<BTreeMap<&str, u128>> {
+fn cpu_milli_by_zone(nodes: &[Arc<Node>]) -> Option<BTreeMap<&str, u128>> {
     let mut cpus = BTreeMap::new();
-    for node in nodes.iter().filter(|node| counts(node)) {
-        *cpus.entry(zone(node)?).or_default() += cpu_milli(node)?;
+    for node in nodes.iter().filter(|node| is_ready_worker_node(node)) {
+        *cpus.entry(node_zone(node)?).or_default() += allocatable_cpu_milli(node)?;
     }
     Some(cpus)
 }
 
-fn counts(node: &Node) -> bool {
+fn is_ready_worker_node(node: &Node) -> bool {
     is_ready(node)
-        && !CONTROL_PLANE.iter().any(|role| meta::labels(&node.metadata).contains_key(*role))
+        && !CONTROL_PLANE_LABELS.iter().any(|role| meta::labels(&node.metadata).contains_key(*role))
 }
 
-fn zone(node: &Node) -> Option<&str> {
-    meta::label(&node.metadata, ZONE).filter(|zone| !zone.is_empty())
+fn node_zone(node: &Node) -> Option<&str> {
+    meta::label(&node.metadata, ZONE_LABEL).filter(|zone| !zone.is_empty())
 }
 
-fn cpu_milli(node: &Node) -> Option<u128> {
+fn allocatable_cpu_milli(node: &Node) -> Option<u128> {
     let cpu: Quantity = node.status.as_ref()?.allocatable.as_ref()?.get("cpu")?.0.parse().ok()?;
     u128::try_from(cpu.millis()).ok().filter(|milli| *milli > 0)
 }
 
-fn is_auto(service: &Service) -> bool {
-    let mode = MODES.iter().find_map(|name| service.metadata.annotations.as_ref()?.get(*name));
+fn has_auto_topology_mode(service: &Service) -> bool {
+    let mode = TOPOLOGY_MODE_ANNOTATIONS
+        .iter()
+        .find_map(|name| service.metadata.annotations.as_ref()?.get(*name));
     mode.is_some_and(|mode| mode.eq_ignore_ascii_case("auto"))
 }
 
-fn distribution(service: &Service) -> Option<&str> {
+fn traffic_distribution(service: &Service) -> Option<&str> {
     service.spec.as_ref()?.traffic_distribution.as_deref().filter(|name| !name.is_empty())
 }
 
-fn hints(zone: Option<String>, node: Option<String>) -> Option<EndpointHints> {
+fn endpoint_hints(zone: Option<String>, node: Option<String>) -> Option<EndpointHints> {
     let for_zones = zone.filter(|name| !name.is_empty()).map(|name| vec![ForZone { name }]);
     let for_nodes = node.map(|name| vec![ForNode { name }]);
     (for_zones.is_some() || for_nodes.is_some()).then_some(EndpointHints { for_zones, for_nodes })
@@ -149,7 +157,7 @@ mod tests {
         ];
         for (name, homes, cpus, expected) in cases {
             let cpus = ["a", "b", "c"].into_iter().zip(cpus.iter().copied()).collect();
-            let planned = plan_zones(homes.chars().map(String::from).collect(), &cpus);
+            let planned = plan_zone_hints(homes.chars().map(String::from).collect(), &cpus);
             assert_eq!(planned.map(|zones| zones.concat()).as_deref(), expected, "{name}");
         }
     }

@@ -21,7 +21,7 @@ use crate::framework::queue::Queue;
 use crate::framework::runner::{Controller, Next};
 
 const NAMESPACE: &str = "kube-system";
-const SLICE: &str = "kube-dns-skiff";
+const SLICE_NAME: &str = "kube-dns-skiff";
 
 /// The DNS server of this master.
 #[derive(Debug, Clone)]
@@ -32,27 +32,29 @@ pub struct MasterDns {
     pub kubelets_tx: watch::Sender<BTreeSet<IpAddr>>,
 }
 
-pub(crate) struct KubeletDns {
+pub(crate) struct KubeletDnsController {
     context: Context,
     server: MasterDns,
 }
 
-impl KubeletDns {
+impl KubeletDnsController {
     /// The controller and its queue, which has one key.
     pub(crate) fn new(context: &Context, server: MasterDns) -> (Arc<Self>, Queue<&'static str>) {
         let queue = Queue::new();
         queue.watches(&context.caches.nodes, |old, new| {
             let [old, new] = [old, new].map(|node| node.and_then(|node| kubelet_addresses(node)));
-            (old != new).then_some(SLICE)
+            (old != new).then_some(SLICE_NAME)
         });
         queue.watches(&context.caches.slices, |old, new| {
-            new.or(old).is_some_and(|slice| meta::name(&slice.metadata) == SLICE).then_some(SLICE)
+            new.or(old)
+                .is_some_and(|slice| meta::name(&slice.metadata) == SLICE_NAME)
+                .then_some(SLICE_NAME)
         });
         (Arc::new(Self { context: context.clone(), server }), queue)
     }
 }
 
-impl Controller for KubeletDns {
+impl Controller for KubeletDnsController {
     type Key = &'static str;
     const NAME: &'static str = "kubelet-dns";
 
@@ -75,12 +77,15 @@ impl Controller for KubeletDns {
             "endpointslices",
             NAMESPACE,
         );
-        let doing = || format!("write EndpointSlice {NAMESPACE}/{SLICE}");
+        let doing = || format!("write EndpointSlice {NAMESPACE}/{SLICE_NAME}");
         if is_needed {
-            let slice = Patch::Apply(plan_slice(self.server.address));
-            api.patch(SLICE, &PatchParams::apply(Self::NAME).force(), &slice).await.doing(doing)?;
-        } else if caches.slices.get(&Key::new(NAMESPACE, SLICE)).is_some() {
-            ignore_not_found(api.delete(SLICE, &DeleteParams::default()).await).doing(doing)?;
+            let slice = Patch::Apply(plan_dns_endpoint_slice(self.server.address));
+            api.patch(SLICE_NAME, &PatchParams::apply(Self::NAME).force(), &slice)
+                .await
+                .doing(doing)?;
+        } else if caches.slices.get(&Key::new(NAMESPACE, SLICE_NAME)).is_some() {
+            ignore_not_found(api.delete(SLICE_NAME, &DeleteParams::default()).await)
+                .doing(doing)?;
         }
         Ok(Next::OnChange)
     }
@@ -90,15 +95,16 @@ impl Controller for KubeletDns {
 fn kubelet_addresses(node: &Node) -> Option<Vec<IpAddr>> {
     let status = node.status.as_ref()?;
     let version = &status.node_info.as_ref()?.kubelet_version;
-    let addresses = status.addresses.iter().flatten().filter_map(|one| one.address.parse().ok());
+    let addresses =
+        status.addresses.iter().flatten().filter_map(|entry| entry.address.parse().ok());
     (!version.is_empty() && !version.contains("+skiff")).then(|| addresses.collect())
 }
 
-fn plan_slice(server: SocketAddr) -> Value {
+fn plan_dns_endpoint_slice(server: SocketAddr) -> Value {
     json!({
         "apiVersion": "discovery.k8s.io/v1",
         "kind": "EndpointSlice",
-        "metadata": {"name": SLICE, "labels": {
+        "metadata": {"name": SLICE_NAME, "labels": {
             "kubernetes.io/service-name": "kube-dns",
             "endpointslice.kubernetes.io/managed-by": "kubelet-dns.skiff.dev",
         }},

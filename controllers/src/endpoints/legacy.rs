@@ -15,8 +15,10 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::api::PostParams;
 use skiff_api::shape::equal;
 
-use super::backend::{Backend, Port, families, is_headless, publishes_not_ready};
-use super::{HEADLESS, backends_of, trigger_time};
+use super::backend::{
+    Backend, BackendPort, is_headless, publishes_not_ready_addresses, service_ip_families,
+};
+use super::{HEADLESS_LABEL, find_backends, trigger_time};
 use crate::framework::context::Context;
 use crate::framework::error::{Doing, Error, is_namespace_terminating};
 use crate::framework::expectations::Expectations;
@@ -31,25 +33,25 @@ const MANAGER: &str = "endpoint-controller";
 /// Annotation of an object that lacks some addresses.
 const OVER_CAPACITY: &str = "endpoints.kubernetes.io/over-capacity";
 /// Largest number of addresses in one object.
-const CAPACITY: usize = 1000;
+const MAX_ADDRESSES: usize = 1000;
 
-pub(crate) struct LegacyEndpoints {
+pub(crate) struct LegacyEndpointsController {
     context: Context,
     /// Writes to the Endpoints, so that no pass works on an older state.
-    own: Expectations<Key>,
+    expectations: Expectations<Key>,
 }
 
-impl LegacyEndpoints {
+impl LegacyEndpointsController {
     /// The controller and the queue that the caches feed.
     pub(crate) fn new(context: &Context) -> (Arc<Self>, Queue<Key>) {
-        let queue = super::queue(context);
+        let queue = super::new_service_queue(context);
         // Endpoints have the name of their service.
         queue.reconciles(&context.caches.endpoints);
-        (Arc::new(Self { context: context.clone(), own: Expectations::new() }), queue)
+        (Arc::new(Self { context: context.clone(), expectations: Expectations::new() }), queue)
     }
 }
 
-impl Controller for LegacyEndpoints {
+impl Controller for LegacyEndpointsController {
     type Key = Key;
     const NAME: &'static str = "endpoints";
 
@@ -57,34 +59,40 @@ impl Controller for LegacyEndpoints {
         let caches = &self.context.caches;
         let revision = caches.endpoints.revision();
         let observed = caches.endpoints.get(key);
-        if let Some(wait) = self.own.wait(key, revision, |_| false) {
+        if let Some(wait) = self.expectations.time_to_wait(key, revision, |_| false) {
             return Ok(Next::After(wait));
         }
         let api = self.context.api_in::<Endpoints>(&key.namespace);
         let Some(service) = caches.services.get(key) else {
             // Hand-made Endpoints may have no service.
-            let ours = |one: &Endpoints| meta::label(&one.metadata, MANAGED_BY) == Some(MANAGER);
-            if let Some(observed) = observed.filter(|observed| ours(observed)) {
-                let deleted = self.context.delete(&*observed, meta::unchanged).await;
+            let is_managed = |endpoints: &Endpoints| {
+                meta::label(&endpoints.metadata, MANAGED_BY) == Some(MANAGER)
+            };
+            if let Some(observed) = observed.filter(|observed| is_managed(observed)) {
+                let deleted = self.context.delete(&*observed, meta::unchanged_preconditions).await;
                 deleted.doing(|| format!("delete endpoints {key}"))?;
             }
             return Ok(Next::OnChange);
         };
-        let Some(backends) = backends_of(caches, &service) else { return Ok(Next::OnChange) };
+        let Some(backends) = find_backends(caches, &service) else { return Ok(Next::OnChange) };
         let mut desired = plan_endpoints(&service, &backends, observed.as_deref());
         if observed.as_deref().is_some_and(|observed| equal(observed, &desired)) {
             return Ok(Next::OnChange);
         }
-        let time = trigger_time::plan(&service, &backends, observed.as_deref().map(readiness));
-        trigger_time::annotate(&mut desired.metadata, time);
+        let time = trigger_time::plan_trigger_time(
+            &service,
+            &backends,
+            observed.as_deref().map(listed_pod_readiness),
+        );
+        trigger_time::set_annotation(&mut desired.metadata, time);
         match observed {
             Some(_) => {
                 let written = api.replace(&key.name, &PostParams::default(), &desired).await;
                 let written = written.doing(|| format!("update endpoints {key}"))?;
-                self.own.wrote(key, &written.metadata);
+                self.expectations.expect_write(key, &written.metadata);
             }
             None => match api.create(&PostParams::default(), &desired).await {
-                Ok(written) => self.own.wrote(key, &written.metadata),
+                Ok(written) => self.expectations.expect_write(key, &written.metadata),
                 Err(err) if is_namespace_terminating(&err) => {}
                 Err(err) => return Err(err).doing(|| format!("create endpoints {key}")),
             },
@@ -94,10 +102,14 @@ impl Controller for LegacyEndpoints {
 }
 
 /// The pods in the object, and whether each is listed as ready.
-fn readiness(endpoints: &Endpoints) -> impl Iterator<Item = (&Option<ObjectReference>, bool)> {
+fn listed_pod_readiness(
+    endpoints: &Endpoints,
+) -> impl Iterator<Item = (&Option<ObjectReference>, bool)> {
     (endpoints.subsets.iter().flatten())
         .flat_map(|subset| [(&subset.addresses, true), (&subset.not_ready_addresses, false)])
-        .flat_map(|(list, ready)| list.iter().flatten().map(move |one| (&one.target_ref, ready)))
+        .flat_map(|(list, ready)| {
+            list.iter().flatten().map(move |address| (&address.target_ref, ready))
+        })
 }
 
 /// The desired object, based on the observed one.
@@ -115,24 +127,25 @@ fn plan_endpoints(
         ..Endpoints::default()
     });
     let mut labels = meta::labels(&service.metadata).clone();
-    labels.remove(HEADLESS);
+    labels.remove(HEADLESS_LABEL);
     if is_headless(service) {
-        labels.insert(HEADLESS.into(), String::new());
+        labels.insert(HEADLESS_LABEL.into(), String::new());
     }
     labels.insert(MANAGED_BY.into(), MANAGER.into());
     desired.metadata.labels = Some(labels);
 
     // Endpoints hold one address family. They list pods being deleted only if the
     // service publishes unready addresses.
-    let family = families(service).first().copied();
-    let all =
-        backends.iter().filter(|backend| !backend.terminating || publishes_not_ready(service));
+    let family = service_ip_families(service).first().copied();
+    let listed = backends
+        .iter()
+        .filter(|backend| !backend.terminating || publishes_not_ready_addresses(service));
     let mut usable: Vec<(&Backend, &str)> =
-        all.filter_map(|backend| Some((backend, backend.address(family?)?))).collect();
-    if usable.len() > CAPACITY {
+        listed.filter_map(|backend| Some((backend, backend.address(family?)?))).collect();
+    if usable.len() > MAX_ADDRESSES {
         // Ready ones first, since they serve.
         usable.sort_by_key(|(backend, _)| !backend.is_ready(service));
-        usable.truncate(CAPACITY);
+        usable.truncate(MAX_ADDRESSES);
         desired
             .metadata
             .annotations
@@ -144,18 +157,21 @@ fn plan_endpoints(
             desired.metadata.annotations = None;
         }
     }
-    desired.subsets = subsets(service, usable);
+    desired.subsets = group_into_subsets(service, usable);
     desired
 }
 
-fn subsets(service: &Service, backends: Vec<(&Backend, &str)>) -> Option<Vec<EndpointSubset>> {
+fn group_into_subsets(
+    service: &Service,
+    backends: Vec<(&Backend, &str)>,
+) -> Option<Vec<EndpointSubset>> {
     #[derive(Default)]
-    struct Group {
+    struct AddressesByReadiness {
         ready: Vec<EndpointAddress>,
         not_ready: Vec<EndpointAddress>,
     }
-    let mut groups: BTreeMap<Vec<Port>, Group> = BTreeMap::new();
-    let has_ports = service.spec.iter().flat_map(|spec| &spec.ports).any(|all| !all.is_empty());
+    let mut groups: BTreeMap<Vec<BackendPort>, AddressesByReadiness> = BTreeMap::new();
+    let has_ports = service.spec.iter().flat_map(|spec| &spec.ports).any(|ports| !ports.is_empty());
     for (backend, ip) in backends {
         // Without a port, only the DNS name of a headless service is of use.
         if backend.ports.is_empty() && (has_ports || !is_headless(service)) {
@@ -174,10 +190,10 @@ fn subsets(service: &Service, backends: Vec<(&Backend, &str)>) -> Option<Vec<End
             group.not_ready.push(address)
         }
     }
-    let subset = |(ports, mut group): (Vec<Port>, Group)| {
-        group.ready.sort_by(|one, two| one.ip.cmp(&two.ip));
-        group.not_ready.sort_by(|one, two| one.ip.cmp(&two.ip));
-        let filled = |list: Vec<EndpointAddress>| (!list.is_empty()).then_some(list);
+    let subset = |(ports, mut group): (Vec<BackendPort>, AddressesByReadiness)| {
+        group.ready.sort_by(|left, right| left.ip.cmp(&right.ip));
+        group.not_ready.sort_by(|left, right| left.ip.cmp(&right.ip));
+        let non_empty = |list: Vec<EndpointAddress>| (!list.is_empty()).then_some(list);
         let ports: Vec<EndpointPort> = ports
             .into_iter()
             .map(|port| EndpointPort {
@@ -188,8 +204,8 @@ fn subsets(service: &Service, backends: Vec<(&Backend, &str)>) -> Option<Vec<End
             })
             .collect();
         EndpointSubset {
-            addresses: filled(group.ready),
-            not_ready_addresses: filled(group.not_ready),
+            addresses: non_empty(group.ready),
+            not_ready_addresses: non_empty(group.not_ready),
             ports: (!ports.is_empty()).then_some(ports),
         }
     };

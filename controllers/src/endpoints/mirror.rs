@@ -16,12 +16,12 @@ use k8s_openapi::api::core::v1::{EndpointAddress, Endpoints, Service};
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointConditions, EndpointSlice};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
-use super::backend::Port;
-use super::slices::{MANAGED_BY, SlicePlan, apply, slice_ports};
+use super::backend::BackendPort;
+use super::slices::{MANAGED_BY, SlicePlan, apply_slice_plan, to_endpoint_ports};
 use crate::framework::context::Context;
 use crate::framework::error::Error;
 use crate::framework::expectations::Expectations;
-use crate::framework::indexes::{SERVICE_NAME, has_selector};
+use crate::framework::indexes::{SERVICE_NAME_LABEL, has_selector};
 use crate::framework::meta::{self, Key};
 use crate::framework::queue::Queue;
 use crate::framework::runner::{Controller, Next};
@@ -29,20 +29,20 @@ use crate::framework::runner::{Controller, Next};
 /// Our value of the `managed-by` label.
 const MANAGER: &str = "endpointslicemirroring-controller.k8s.io";
 /// Label of Endpoints that are not to be mirrored.
-const SKIP: &str = "endpointslice.kubernetes.io/skip-mirror";
+const SKIP_MIRROR_LABEL: &str = "endpointslice.kubernetes.io/skip-mirror";
 /// Annotation of Endpoints that only hold a lock.
-const LEADER: &str = "control-plane.alpha.kubernetes.io/leader";
+const LEADER_ANNOTATION: &str = "control-plane.alpha.kubernetes.io/leader";
 /// Annotation of `kubectl apply`, which describes the Endpoints and not the slice.
 const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
 /// Largest number of addresses per list of ports; the rest is left out.
-const CAPACITY: usize = 1000;
+const MAX_ADDRESSES: usize = 1000;
 
-pub(crate) struct Mirror {
+pub(crate) struct MirroringController {
     context: Context,
     expectations: Expectations<Key>,
 }
 
-impl Mirror {
+impl MirroringController {
     /// The controller and the queue that the caches feed.
     pub(crate) fn new(context: &Context) -> (Arc<Self>, Queue<Key>) {
         let queue = Queue::new();
@@ -50,65 +50,66 @@ impl Mirror {
         // Endpoints have the name of their service.
         queue.reconciles(&caches.endpoints);
         queue.watches(&caches.services, |old, new| {
-            let selects = |service: &Arc<Service>| super::selector(service).is_some();
-            let concerned = old.map(selects) != new.map(selects);
-            new.or(old).filter(|_| concerned).map(|service| Key::of(&service.metadata))
+            let selects = |service: &Arc<Service>| super::pod_selector(service).is_some();
+            let needs_pass = old.map(selects) != new.map(selects);
+            new.or(old).filter(|_| needs_pass).map(|service| Key::of(&service.metadata))
         });
-        super::owns_slices(&queue, context, is_ours);
+        super::watch_managed_slices(&queue, context, is_mirror_slice);
         (Arc::new(Self { context: context.clone(), expectations: Expectations::new() }), queue)
     }
 }
 
-impl Controller for Mirror {
+impl Controller for MirroringController {
     type Key = Key;
     const NAME: &'static str = "endpointslice-mirroring";
 
     async fn pass(&self, key: &Key) -> Result<Next, Error> {
         let caches = &self.context.caches;
         let revision = caches.slices.revision();
-        let mut observed = caches.slices.indexed(&key.to_string());
-        observed.retain(|slice| is_ours(slice));
-        let stays = |uid: &str| observed.iter().any(|slice| meta::uid(&slice.metadata) == uid);
-        if let Some(wait) = self.expectations.wait(key, revision, stays) {
+        let mut observed = caches.slices.by_index_term(&key.to_string());
+        observed.retain(|slice| is_mirror_slice(slice));
+        let is_still_cached =
+            |uid: &str| observed.iter().any(|slice| meta::uid(&slice.metadata) == uid);
+        if let Some(wait) = self.expectations.time_to_wait(key, revision, is_still_cached) {
             return Ok(Next::After(wait));
         }
         let endpoints = caches.endpoints.get(key);
         let endpoints = endpoints
-            .filter(|endpoints| is_mirrored(endpoints, caches.services.get(key).as_deref()));
-        let desired = endpoints.as_deref().map_or_else(Vec::new, slices_of);
+            .filter(|endpoints| should_mirror(endpoints, caches.services.get(key).as_deref()));
+        let desired = endpoints.as_deref().map_or_else(Vec::new, desired_slices);
         let mut plan = plan_mirror(desired, observed);
         if endpoints.is_some_and(|endpoints| meta::is_deleting(&endpoints.metadata)) {
             plan.create.clear();
         }
-        apply(&self.context, &self.expectations, key, plan).await?;
+        apply_slice_plan(&self.context, &self.expectations, key, plan).await?;
         Ok(Next::OnChange)
     }
 }
 
-fn is_ours(slice: &EndpointSlice) -> bool {
+fn is_mirror_slice(slice: &EndpointSlice) -> bool {
     meta::label(&slice.metadata, MANAGED_BY) == Some(MANAGER)
 }
 
 /// Whether the Endpoints are hand-made, for a service without a selector.
-fn is_mirrored(endpoints: &Endpoints, service: Option<&Service>) -> bool {
+fn should_mirror(endpoints: &Endpoints, service: Option<&Service>) -> bool {
     let metadata = &endpoints.metadata;
-    let skipped = meta::label(metadata, SKIP) == Some("true");
+    let skipped = meta::label(metadata, SKIP_MIRROR_LABEL) == Some("true");
     !skipped
-        && meta::annotation(metadata, LEADER).is_none()
+        && meta::annotation(metadata, LEADER_ANNOTATION).is_none()
         && service.is_some_and(|service| !has_selector(service))
 }
 
 /// The slices with the content of the Endpoints.
-fn slices_of(endpoints: &Endpoints) -> Vec<EndpointSlice> {
-    let mut groups: BTreeMap<(&str, Vec<Port>), BTreeMap<&str, Endpoint>> = BTreeMap::new();
+fn desired_slices(endpoints: &Endpoints) -> Vec<EndpointSlice> {
+    let mut groups: BTreeMap<(&str, Vec<BackendPort>), BTreeMap<&str, Endpoint>> = BTreeMap::new();
     for subset in endpoints.subsets.iter().flatten() {
-        let ports = subset.ports.iter().flatten().map(|port| Port {
+        let ports = subset.ports.iter().flatten().map(|port| BackendPort {
             name: port.name.clone().unwrap_or_default(),
             protocol: port.protocol.clone().unwrap_or_else(|| "TCP".into()),
             number: port.port,
             app_protocol: port.app_protocol.clone(),
         });
-        let mut ports: Vec<Port> = ports.collect();
+        let mut ports: Vec<BackendPort> = ports.collect();
         ports.sort();
         let ready = subset.addresses.iter().flatten().map(|address| (address, true));
         let unready = subset.not_ready_addresses.iter().flatten().map(|address| (address, false));
@@ -119,22 +120,23 @@ fn slices_of(endpoints: &Endpoints) -> Vec<EndpointSlice> {
                 Err(_) => continue,
             };
             let group = groups.entry((family, ports.clone())).or_default();
-            if group.len() < CAPACITY {
-                group.entry(&address.ip).or_insert_with(|| endpoint(address, ready));
+            if group.len() < MAX_ADDRESSES {
+                group.entry(&address.ip).or_insert_with(|| to_slice_endpoint(address, ready));
             }
         }
     }
-    let slice =
-        |((family, ports), group): ((&str, Vec<Port>), BTreeMap<&str, Endpoint>)| EndpointSlice {
-            metadata: metadata(endpoints),
+    let slice = |((family, ports), group): ((&str, Vec<BackendPort>), BTreeMap<&str, Endpoint>)| {
+        EndpointSlice {
+            metadata: slice_metadata(endpoints),
             address_type: family.to_owned(),
             endpoints: group.into_values().collect(),
-            ports: Some(slice_ports(&ports)),
-        };
+            ports: Some(to_endpoint_ports(&ports)),
+        }
+    };
     groups.into_iter().map(slice).collect()
 }
 
-fn endpoint(address: &EndpointAddress, ready: bool) -> Endpoint {
+fn to_slice_endpoint(address: &EndpointAddress, ready: bool) -> Endpoint {
     Endpoint {
         addresses: vec![address.ip.clone()],
         conditions: Some(EndpointConditions {
@@ -148,9 +150,9 @@ fn endpoint(address: &EndpointAddress, ready: bool) -> Endpoint {
     }
 }
 
-fn metadata(endpoints: &Endpoints) -> ObjectMeta {
+fn slice_metadata(endpoints: &Endpoints) -> ObjectMeta {
     let mut labels = meta::labels(&endpoints.metadata).clone();
-    labels.insert(SERVICE_NAME.into(), meta::name(&endpoints.metadata).to_owned());
+    labels.insert(SERVICE_NAME_LABEL.into(), meta::name(&endpoints.metadata).to_owned());
     labels.insert(MANAGED_BY.into(), MANAGER.into());
     let mut annotations = endpoints.metadata.annotations.clone().unwrap_or_default();
     annotations.remove(LAST_APPLIED);
@@ -170,22 +172,22 @@ fn metadata(endpoints: &Endpoints) -> ObjectMeta {
 fn plan_mirror(desired: Vec<EndpointSlice>, mut observed: Vec<Arc<EndpointSlice>>) -> SlicePlan {
     let mut plan = SlicePlan::default();
     for desired in desired {
-        let same = |slice: &Arc<EndpointSlice>| {
+        let has_same_family_and_ports = |slice: &Arc<EndpointSlice>| {
             slice.address_type == desired.address_type
                 && slice.ports.as_deref().unwrap_or_default()
                     == desired.ports.as_deref().unwrap_or_default()
         };
-        let Some(at) = observed.iter().position(same) else {
+        let Some(index) = observed.iter().position(has_same_family_and_ports) else {
             plan.create.push(desired);
             continue;
         };
-        let known = observed.swap_remove(at);
-        let mut slice = (*known).clone();
+        let existing = observed.swap_remove(index);
+        let mut slice = (*existing).clone();
         slice.endpoints = desired.endpoints;
         slice.metadata.labels = desired.metadata.labels;
         slice.metadata.annotations = desired.metadata.annotations;
         slice.metadata.owner_references = desired.metadata.owner_references;
-        if slice != *known {
+        if slice != *existing {
             plan.update.push(slice);
         }
     }
@@ -200,7 +202,7 @@ mod tests {
     use super::*;
     use crate::endpoints::fixtures;
 
-    fn endpoints(subsets: Value) -> Endpoints {
+    fn endpoints_with_subsets(subsets: Value) -> Endpoints {
         let subsets = serde_json::from_value(subsets).unwrap();
         Endpoints { metadata: crate::testing::meta("web"), subsets }
     }
@@ -212,15 +214,18 @@ mod tests {
     #[test]
     fn hand_made_endpoints_are_mirrored_for_services_without_a_selector() {
         let mut database = fixtures::service(5432, None);
-        assert!(!is_mirrored(&endpoints(Value::Null), Some(&database)), "it selects pods");
+        assert!(
+            !should_mirror(&endpoints_with_subsets(Value::Null), Some(&database)),
+            "it selects pods"
+        );
         database.spec.as_mut().unwrap().selector = None;
-        let mut written = endpoints(json!([
+        let mut written = endpoints_with_subsets(json!([
             { "addresses": addresses(&["192.0.2.7", "2001:db8::7"]),
                 "notReadyAddresses": addresses(&["192.0.2.8"]), "ports": [{ "port": 5432 }] },
             { "addresses": addresses(&["192.0.2.9"]), "ports": [{ "name": "admin", "port": 80 }] },
         ]));
-        assert!(is_mirrored(&written, Some(&database)));
-        let slices = slices_of(&written);
+        assert!(should_mirror(&written, Some(&database)));
+        let slices = desired_slices(&written);
         let seen: Vec<_> = slices
             .iter()
             .map(|slice| {
@@ -231,39 +236,45 @@ mod tests {
                 (slice.address_type.as_str(), port, slice.endpoints.iter().map(ready).collect())
             })
             .collect();
-        let of = |ip: &str, ready| (ip.to_owned(), Some(ready));
+        let entry = |ip: &str, ready| (ip.to_owned(), Some(ready));
         let expected: Vec<(&str, Option<i32>, Vec<_>)> = vec![
-            ("IPv4", Some(5432), vec![of("192.0.2.7", true), of("192.0.2.8", false)]),
-            ("IPv4", Some(80), vec![of("192.0.2.9", true)]),
-            ("IPv6", Some(5432), vec![of("2001:db8::7", true)]),
+            ("IPv4", Some(5432), vec![entry("192.0.2.7", true), entry("192.0.2.8", false)]),
+            ("IPv4", Some(80), vec![entry("192.0.2.9", true)]),
+            ("IPv6", Some(5432), vec![entry("2001:db8::7", true)]),
         ];
         assert_eq!(seen, expected);
-        assert_eq!(meta::labels(&slices[0].metadata)[SERVICE_NAME], "web");
+        assert_eq!(meta::labels(&slices[0].metadata)[SERVICE_NAME_LABEL], "web");
 
-        written.metadata.labels = crate::testing::labels(&[(SKIP, "true")]);
-        assert!(!is_mirrored(&written, Some(&database)), "its author asks not to");
-        assert!(!is_mirrored(&endpoints(Value::Null), None), "there is no service");
+        written.metadata.labels = crate::testing::labels(&[(SKIP_MIRROR_LABEL, "true")]);
+        assert!(!should_mirror(&written, Some(&database)), "its author asks not to");
+        assert!(!should_mirror(&endpoints_with_subsets(Value::Null), None), "there is no service");
     }
 
     #[test]
     fn slices_are_changed_in_place() {
-        let of = |ips: &[&str], port: i32| {
-            slices_of(&endpoints(
+        let slices_for = |ips: &[&str], port: i32| {
+            desired_slices(&endpoints_with_subsets(
                 json!([{ "addresses": addresses(ips), "ports": [{ "port": port }] }]),
             ))
         };
-        let there = |slices: Vec<EndpointSlice>| slices.into_iter().map(Arc::new).collect();
-        let one = of(&["192.0.2.7"], 80);
-        assert_eq!(plan_mirror(one.clone(), Vec::new()).create, one);
-        assert_eq!(plan_mirror(one.clone(), there(one.clone())), SlicePlan::default());
-        let two = of(&["192.0.2.7", "192.0.2.8"], 80);
-        assert_eq!(plan_mirror(two.clone(), there(one.clone())).update, two);
-        let plan = plan_mirror(of(&["192.0.2.7"], 81), there(one.clone()));
+        let observed = |slices: Vec<EndpointSlice>| slices.into_iter().map(Arc::new).collect();
+        let one_address = slices_for(&["192.0.2.7"], 80);
+        assert_eq!(plan_mirror(one_address.clone(), Vec::new()).create, one_address);
+        assert_eq!(
+            plan_mirror(one_address.clone(), observed(one_address.clone())),
+            SlicePlan::default()
+        );
+        let two_addresses = slices_for(&["192.0.2.7", "192.0.2.8"], 80);
+        assert_eq!(
+            plan_mirror(two_addresses.clone(), observed(one_address.clone())).update,
+            two_addresses
+        );
+        let plan = plan_mirror(slices_for(&["192.0.2.7"], 81), observed(one_address.clone()));
         assert_eq!((plan.create.len(), plan.delete.len()), (1, 1));
-        assert_eq!(plan_mirror(Vec::new(), there(one)).delete.len(), 1);
+        assert_eq!(plan_mirror(Vec::new(), observed(one_address)).delete.len(), 1);
         let many: Vec<String> =
             (0..2000).map(|n| format!("10.0.{}.{}", n / 250, n % 250)).collect();
         let many: Vec<&str> = many.iter().map(String::as_str).collect();
-        assert_eq!(of(&many, 80)[0].endpoints.len(), CAPACITY);
+        assert_eq!(slices_for(&many, 80)[0].endpoints.len(), MAX_ADDRESSES);
     }
 }

@@ -14,18 +14,19 @@
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
+use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{ObjectReference, Service};
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointConditions, EndpointPort, EndpointSlice};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::api::PostParams;
 use skiff_ip::Family;
 
-use super::backend::{Backend, Port, families, is_headless};
-use super::{HEADLESS, backends_of, hints, trigger_time};
+use super::backend::{Backend, BackendPort, is_headless, service_ip_families};
+use super::{HEADLESS_LABEL, find_backends, hints, trigger_time};
 use crate::framework::context::Context;
 use crate::framework::error::{Doing, Error, is_namespace_terminating};
 use crate::framework::expectations::Expectations;
-use crate::framework::indexes::SERVICE_NAME;
+use crate::framework::indexes::SERVICE_NAME_LABEL;
 use crate::framework::meta::{self, Key};
 use crate::framework::queue::Queue;
 use crate::framework::runner::{Controller, Next};
@@ -38,63 +39,85 @@ const MANAGER: &str = "endpointslice-controller.k8s.io";
 const SLICE_CAPACITY: usize = 100;
 
 /// The EndpointSlice controller.
-pub(crate) struct Slices {
+pub(crate) struct EndpointSliceController {
     context: Context,
     expectations: Expectations<Key>,
 }
 
-impl Slices {
+impl EndpointSliceController {
     /// The controller and the queue that the caches feed.
     pub(crate) fn new(context: &Context) -> (Arc<Self>, Queue<Key>) {
-        let queue = super::queue(context);
-        super::owns_slices(&queue, context, is_ours);
+        let queue = super::new_service_queue(context);
+        super::watch_managed_slices(&queue, context, is_managed_slice);
         hints::watch_nodes(&queue, context);
-        (Arc::new(Self { context: context.clone(), expectations: Expectations::new() }), queue)
+
+        let controller = Self { context: context.clone(), expectations: Expectations::new() };
+        (Arc::new(controller), queue)
     }
 }
 
-impl Controller for Slices {
+impl Controller for EndpointSliceController {
     type Key = Key;
     const NAME: &'static str = "endpointslice";
 
     async fn pass(&self, key: &Key) -> Result<Next, Error> {
+        // Read the cache's revision before the slices, so that the slices are at least as new as
+        // this revision.
         let caches = &self.context.caches;
-        let revision = caches.slices.revision();
+        let slice_cache_revision = caches.slices.revision();
         let Some(service) = caches.services.get(key) else {
-            // The garbage collector deletes the slices with their owner.
+            // The Service was deleted. The garbage collector deletes the Service's slices.
             self.expectations.forget(key);
             return Ok(Next::OnChange);
         };
-        let mut observed = caches.slices.indexed(&key.to_string());
-        observed.retain(|slice| is_ours(slice) && !meta::is_deleting(&slice.metadata));
-        let stays = |uid: &str| observed.iter().any(|slice| meta::uid(&slice.metadata) == uid);
-        if let Some(wait) = self.expectations.wait(key, revision, stays) {
-            return Ok(Next::After(wait));
+        let mut observed = caches.slices.by_index_term(&key.to_string());
+        observed.retain(|slice| is_managed_slice(slice) && !meta::is_deleting(&slice.metadata));
+
+        // Wait until the cache shows the writes of the last pass, so that no write is repeated.
+        let is_cached = |uid: &str| observed.iter().any(|slice| meta::uid(&slice.metadata) == uid);
+        if let Some(delay) = self.expectations.time_to_wait(key, slice_cache_revision, is_cached) {
+            return Ok(Next::After(delay));
         }
-        let Some(mut backends) = backends_of(caches, &service) else { return Ok(Next::OnChange) };
-        hints::add(&service, &mut backends, || caches.nodes.all());
-        let shown = (!observed.is_empty()).then(|| readiness(&observed));
-        let time = trigger_time::plan(&service, &backends, shown);
+
+        // Find the pods that the slices must list.
+        let Some(mut backends) = find_backends(caches, &service) else { return Ok(Next::OnChange) };
+        hints::set_topology_hints(&service, &mut backends, || caches.nodes.all());
+
+        // Plan the writes. Each written slice records the time of the change that caused the write.
+        let changed_at = time_of_triggering_change(&service, &backends, &observed);
         let mut plan = plan_slices(&service, &backends, observed);
         for slice in plan.create.iter_mut().chain(&mut plan.update) {
-            trigger_time::annotate(&mut slice.metadata, time);
+            trigger_time::set_annotation(&mut slice.metadata, changed_at);
         }
-        apply(&self.context, &self.expectations, key, plan).await?;
+
+        apply_slice_plan(&self.context, &self.expectations, key, plan).await?;
         Ok(Next::OnChange)
     }
 }
 
-/// The pods in the slices, and whether each is listed as ready.
-fn readiness(
+/// Returns the time of the change that makes this pass write slices, or `None` if the time is
+/// unknown. Proxies and DNS servers measure their delay from this time.
+fn time_of_triggering_change(
+    service: &Service,
+    backends: &[Backend],
+    observed: &[Arc<EndpointSlice>],
+) -> Option<Timestamp> {
+    let listed_pods = if observed.is_empty() { None } else { Some(listed_pod_readiness(observed)) };
+    trigger_time::plan_trigger_time(service, backends, listed_pods)
+}
+
+/// Returns each pod that the slices list, together with `true` if the pod is listed as ready.
+fn listed_pod_readiness(
     slices: &[Arc<EndpointSlice>],
 ) -> impl Iterator<Item = (&Option<ObjectReference>, bool)> {
-    slices.iter().flat_map(|slice| &slice.endpoints).map(|endpoint| {
+    let endpoints = slices.iter().flat_map(|slice| &slice.endpoints);
+    endpoints.map(|endpoint| {
         let ready = endpoint.conditions.as_ref().and_then(|conditions| conditions.ready);
         (&endpoint.target_ref, ready == Some(true))
     })
 }
 
-fn is_ours(slice: &EndpointSlice) -> bool {
+fn is_managed_slice(slice: &EndpointSlice) -> bool {
     meta::label(&slice.metadata, MANAGED_BY) == Some(MANAGER)
 }
 
@@ -107,189 +130,265 @@ pub(super) struct SlicePlan {
 }
 
 /// Applies a plan for the service `key`.
-pub(super) async fn apply(
+pub(super) async fn apply_slice_plan(
     context: &Context,
     expectations: &Expectations<Key>,
     key: &Key,
     plan: SlicePlan,
 ) -> Result<(), Error> {
     let api = context.api_in::<EndpointSlice>(&key.namespace);
+
     for slice in plan.update {
         let name = meta::name(&slice.metadata);
-        let written = api.replace(name, &PostParams::default(), &slice).await;
-        let written =
-            written.doing(|| format!("update endpoint slice {}/{name}", key.namespace))?;
-        expectations.wrote(key, &written.metadata);
+        let result = api.replace(name, &PostParams::default(), &slice).await;
+        let updated = result.doing(|| format!("update endpoint slice {}/{name}", key.namespace))?;
+        expectations.expect_write(key, &updated.metadata);
     }
+
     for slice in plan.create {
         match api.create(&PostParams::default(), &slice).await {
-            Ok(written) => expectations.wrote(key, &written.metadata),
+            Ok(created) => expectations.expect_write(key, &created.metadata),
+            // A terminating namespace accepts no new objects, so a retry would be useless.
             Err(err) if is_namespace_terminating(&err) => return Ok(()),
             Err(err) => {
                 return Err(err).doing(|| format!("create endpoint slice for service {key}"));
             }
         }
     }
+
     for slice in plan.delete {
         let name = meta::name(&slice.metadata);
         let uid = meta::uid(&slice.metadata);
-        expectations.deleting(key, uid);
-        if let Err(err) = context.delete(&*slice, meta::identity).await {
-            expectations.kept(key, uid);
+        // Expect the deletion before the request is sent. Cancel the expectation if it fails.
+        expectations.expect_deletion(key, uid);
+        if let Err(err) = context.delete(&*slice, meta::same_uid_preconditions).await {
+            expectations.cancel_expected_deletion(key, uid);
             return Err(err).doing(|| format!("delete endpoint slice {}/{name}", key.namespace));
         }
     }
     Ok(())
 }
 
-/// A slice in the making.
-struct Draft {
+/// The properties that all endpoints in one EndpointSlice must share.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct EndpointGroupKey {
+    family: Family,
+    ports: Vec<BackendPort>,
+}
+
+/// The planned content of one EndpointSlice.
+struct SliceDraft {
+    /// The slice as it exists now, or `None` if the slice must be created.
     observed: Option<Arc<EndpointSlice>>,
+    /// The endpoints that the slice will contain.
     endpoints: Vec<Endpoint>,
+    /// True if the slice must be written, because it is new or its endpoints have changed.
     changed: bool,
 }
 
-/// Compares the slices that `backends` need with those `observed`.
+/// The desired endpoints of one group, divided by whether a slice already lists them.
+struct EndpointPlacement {
+    /// One draft for each existing slice, with the desired endpoints that the slice already lists.
+    drafts: Vec<SliceDraft>,
+    /// The desired endpoints that no slice lists yet.
+    unplaced: Vec<Endpoint>,
+}
+
+/// Plans the writes after which the Service's slices list exactly the `backends`. `observed`
+/// contains the slices that exist now.
 fn plan_slices(
     service: &Service,
     backends: &[Backend],
     mut observed: Vec<Arc<EndpointSlice>>,
 ) -> SlicePlan {
     let mut plan = SlicePlan::default();
-    // Group the endpoints: a slice has one address family and one list of ports.
-    for ((family, ports), desired) in group_endpoints(service, backends) {
-        let ports = slice_ports(&ports);
-        let own = observed.extract_if(.., |slice| {
-            is_owned(slice, service)
-                && slice.address_type == family.as_str()
+
+    // Group the endpoints, because one slice has only one IP family and one list of ports.
+    for (group, desired) in group_endpoints(service, backends) {
+        // Take this group's existing slices out of `observed`.
+        let ports = to_endpoint_ports(&group.ports);
+        let group_slices = observed.extract_if(.., |slice| {
+            is_owned_by_service(slice, service)
+                && slice.address_type == group.family.as_str()
                 && slice.ports.as_deref().unwrap_or_default() == ports
         });
-        // Keep each endpoint in its slice, then find room for the new ones.
-        let (mut drafts, new) = keep_endpoints(own, desired);
-        add_endpoints(&mut drafts, new);
-        // Write the slices that differ.
-        plan_writes(service, family, &ports, drafts, &mut plan);
+
+        // Keep each endpoint in its current slice. Then find room for the new endpoints.
+        let mut placement = keep_endpoints_in_their_slices(group_slices, desired);
+        add_new_endpoints(&mut placement.drafts, placement.unplaced);
+
+        // Write only the slices that differ from their drafts.
+        plan_slice_writes(service, group.family, &ports, placement.drafts, &mut plan);
     }
-    // Delete the slices of groups that no longer exist.
+
+    // Delete the slices that remain in `observed`, because they belong to no current group.
     plan.delete.extend(observed);
-    reuse_slices(service, &mut plan);
-    // A finalizer may keep the service for long, but new slices would hold up its deletion.
+    reuse_obsolete_slices(service, &mut plan);
+
+    // A finalizer can keep a terminating Service for a long time, so its slices are still
+    // updated. But create no new slices, because they would delay the Service's deletion.
     if meta::is_deleting(&service.metadata) {
         plan.create.clear();
-        plan.delete.retain(|slice| is_owned(slice, service));
+        plan.delete.retain(|slice| is_owned_by_service(slice, service));
     }
     plan
 }
 
-/// False for a slice of an earlier service of this name, which the garbage collector deletes.
-fn is_owned(slice: &EndpointSlice, service: &Service) -> bool {
+/// Returns true if `service` owns the slice. A slice can instead belong to an earlier Service with
+/// the same name. The garbage collector deletes such slices.
+fn is_owned_by_service(slice: &EndpointSlice, service: &Service) -> bool {
     meta::is_controlled_by(&slice.metadata, meta::uid(&service.metadata))
 }
 
-/// Turns pairs of a creation and a deletion into updates, so that proxies see one change.
-fn reuse_slices(service: &Service, plan: &mut SlicePlan) {
-    for mut new in std::mem::take(&mut plan.create) {
-        let fits = |old: &Arc<EndpointSlice>| {
-            old.address_type == new.address_type && is_owned(old, service)
+/// If the plan creates one slice and deletes another, updates the obsolete slice instead. The
+/// proxies then see one change instead of two.
+fn reuse_obsolete_slices(service: &Service, plan: &mut SlicePlan) {
+    let new_slices = std::mem::take(&mut plan.create);
+    for mut slice in new_slices {
+        // An update cannot change the address type of a slice.
+        let is_reusable = |obsolete: &Arc<EndpointSlice>| {
+            obsolete.address_type == slice.address_type && is_owned_by_service(obsolete, service)
         };
-        let Some(at) = plan.delete.iter().position(fits) else {
-            plan.create.push(new);
+        let Some(position) = plan.delete.iter().position(is_reusable) else {
+            plan.create.push(slice);
             continue;
         };
-        let old = Arc::unwrap_or_clone(plan.delete.swap_remove(at));
-        new.metadata = ObjectMeta { labels: new.metadata.labels.take(), ..old.metadata };
-        plan.update.push(new);
+
+        // The new slice takes over all metadata of the obsolete slice, except for the labels.
+        let obsolete = plan.delete.swap_remove(position);
+        let mut metadata = Arc::unwrap_or_clone(obsolete).metadata;
+        metadata.labels = slice.metadata.labels.take();
+        slice.metadata = metadata;
+        plan.update.push(slice);
     }
 }
 
+/// Builds the endpoints for `backends`, and groups the endpoints that can share a slice.
 fn group_endpoints(
     service: &Service,
     backends: &[Backend],
-) -> BTreeMap<(Family, Vec<Port>), Vec<Endpoint>> {
-    let mut groups: BTreeMap<_, Vec<Endpoint>> = BTreeMap::new();
-    for family in families(service) {
+) -> BTreeMap<EndpointGroupKey, Vec<Endpoint>> {
+    let mut groups: BTreeMap<EndpointGroupKey, Vec<Endpoint>> = BTreeMap::new();
+    for family in service_ip_families(service) {
         for backend in backends {
-            if let Some(address) = backend.address(family) {
-                let group = groups.entry((family, backend.ports.clone())).or_default();
-                group.push(endpoint(service, backend, address));
-            }
+            let Some(address) = backend.address(family) else { continue };
+            let key = EndpointGroupKey { family, ports: backend.ports.clone() };
+            groups.entry(key).or_default().push(endpoint_for_backend(service, backend, address));
         }
-        // An empty slice tells readers that the service has no endpoints; a missing
-        // one could still come.
-        if !groups.keys().any(|(known, _)| *known == family) {
-            groups.insert((family, Vec::new()), Vec::new());
+
+        // An IP family without endpoints gets one empty slice. Without this slice, a reader could
+        // not tell whether the Service has no endpoints or the slices are not written yet.
+        let family_has_group = groups.keys().any(|key| key.family == family);
+        if !family_has_group {
+            groups.insert(EndpointGroupKey { family, ports: Vec::new() }, Vec::new());
         }
     }
     groups
 }
 
-/// The `observed` slices with those of their endpoints that are `desired`, as they should be
-/// now, and the endpoints that are in no slice.
-fn keep_endpoints(
+/// Assigns each `desired` endpoint to the `observed` slice that already lists it. The drafts
+/// contain the desired state of these endpoints, and omit endpoints that are no longer desired.
+fn keep_endpoints_in_their_slices(
     observed: impl Iterator<Item = Arc<EndpointSlice>>,
     desired: Vec<Endpoint>,
-) -> (Vec<Draft>, Vec<Endpoint>) {
-    let order: Vec<String> = desired.iter().map(identity).collect();
-    let mut missing: HashMap<String, Endpoint> = order.iter().cloned().zip(desired).collect();
-    let drafts = Vec::from_iter(observed.map(|slice| {
-        let kept = slice.endpoints.iter().filter_map(|known| missing.remove(&identity(known)));
-        let endpoints: Vec<Endpoint> = kept.collect();
-        Draft { changed: endpoints != slice.endpoints, endpoints, observed: Some(slice) }
-    }));
-    (drafts, order.iter().filter_map(|identity| missing.remove(identity)).collect())
+) -> EndpointPlacement {
+    // Index the desired endpoints by their identity. The map has no order, so keep a list too.
+    let identities: Vec<String> = desired.iter().map(endpoint_identity).collect();
+    let mut unplaced_by_identity = HashMap::with_capacity(desired.len());
+    for (identity, endpoint) in identities.iter().zip(desired) {
+        unplaced_by_identity.insert(identity.clone(), endpoint);
+    }
+
+    // Each slice takes the endpoints that it already lists out of the map.
+    let mut drafts = Vec::new();
+    for slice in observed {
+        let mut endpoints: Vec<Endpoint> = Vec::new();
+        for listed in &slice.endpoints {
+            if let Some(endpoint) = unplaced_by_identity.remove(&endpoint_identity(listed)) {
+                endpoints.push(endpoint);
+            }
+        }
+        let changed = endpoints != slice.endpoints;
+        drafts.push(SliceDraft { observed: Some(slice), endpoints, changed });
+    }
+
+    // The endpoints that remain in the map are new. Return them in their original order.
+    let mut unplaced = Vec::new();
+    for identity in &identities {
+        if let Some(endpoint) = unplaced_by_identity.remove(identity) {
+            unplaced.push(endpoint);
+        }
+    }
+    EndpointPlacement { drafts, unplaced }
 }
 
-/// Fills the slices that are written anyway, then the others, then new ones.
-fn add_endpoints(drafts: &mut Vec<Draft>, new: Vec<Endpoint>) {
-    let mut new = new.into_iter();
+/// Adds `new_endpoints` to the drafts that have room, and adds more drafts if necessary.
+/// Afterwards, there is always at least one draft.
+fn add_new_endpoints(drafts: &mut Vec<SliceDraft>, new_endpoints: Vec<Endpoint>) {
+    let mut remaining = new_endpoints.into_iter();
+
+    // Fill the changed slices first, because they must be written anyway.
     drafts.sort_by_key(|draft| !draft.changed);
     for draft in drafts.iter_mut() {
-        let before = draft.endpoints.len();
-        draft.endpoints.extend(new.by_ref().take(SLICE_CAPACITY.saturating_sub(before)));
-        draft.changed |= draft.endpoints.len() != before;
+        let size_before = draft.endpoints.len();
+        let room = SLICE_CAPACITY.saturating_sub(size_before);
+        draft.endpoints.extend(remaining.by_ref().take(room));
+        if draft.endpoints.len() > size_before {
+            draft.changed = true;
+        }
     }
-    while new.len() > 0 || drafts.is_empty() {
-        let endpoints = new.by_ref().take(SLICE_CAPACITY).collect();
-        drafts.push(Draft { observed: None, endpoints, changed: true });
+
+    // Put the endpoints that did not fit into new slices.
+    while remaining.len() > 0 || drafts.is_empty() {
+        let endpoints = remaining.by_ref().take(SLICE_CAPACITY).collect();
+        drafts.push(SliceDraft { observed: None, endpoints, changed: true });
     }
 }
 
-fn plan_writes(
+/// Adds the creations, updates and deletions that the `drafts` of one group need to `plan`.
+fn plan_slice_writes(
     service: &Service,
     family: Family,
     ports: &[EndpointPort],
-    drafts: Vec<Draft>,
+    drafts: Vec<SliceDraft>,
     plan: &mut SlicePlan,
 ) {
-    let has_endpoints = drafts.iter().any(|draft| !draft.endpoints.is_empty());
+    let group_is_empty = drafts.iter().all(|draft| draft.endpoints.is_empty());
     for (index, draft) in drafts.into_iter().enumerate() {
-        // One empty slice stays if there is no other.
-        if draft.endpoints.is_empty() && (has_endpoints || index > 0) {
+        // Delete empty slices. But if all slices of the group are empty, keep the first slice.
+        let is_placeholder = group_is_empty && index == 0;
+        if draft.endpoints.is_empty() && !is_placeholder {
             plan.delete.extend(draft.observed);
             continue;
         }
-        let labels = slice_labels(service);
-        match draft.observed {
-            None => plan.create.push(new_slice(service, family, ports, draft.endpoints)),
-            Some(slice) if draft.changed || slice.metadata.labels.as_ref() != Some(&labels) => {
-                let mut slice = Arc::unwrap_or_clone(slice);
-                slice.endpoints = draft.endpoints;
-                slice.metadata.labels = Some(labels);
-                plan.update.push(slice);
-            }
-            Some(_) => {}
+
+        // Create the slice if it does not exist yet.
+        let Some(observed) = draft.observed else {
+            plan.create.push(new_slice(service, family, ports, draft.endpoints));
+            continue;
+        };
+
+        // Update an existing slice only if its endpoints or its labels are outdated.
+        let labels = desired_slice_labels(service);
+        let labels_changed = observed.metadata.labels.as_ref() != Some(&labels);
+        if draft.changed || labels_changed {
+            let mut slice = Arc::unwrap_or_clone(observed);
+            slice.endpoints = draft.endpoints;
+            slice.metadata.labels = Some(labels);
+            plan.update.push(slice);
         }
     }
 }
 
-/// Identity of an endpoint: pod and addresses, whatever its state.
-fn identity(endpoint: &Endpoint) -> String {
-    let uid =
-        endpoint.target_ref.as_ref().and_then(|target| target.uid.as_deref()).unwrap_or_default();
-    format!("{uid}/{}", endpoint.addresses.join(","))
+/// Returns a text that identifies an endpoint by its pod's UID and its addresses. The text stays
+/// the same when the endpoint's readiness changes.
+fn endpoint_identity(endpoint: &Endpoint) -> String {
+    let pod = endpoint.target_ref.as_ref();
+    let pod_uid = pod.and_then(|pod| pod.uid.as_deref()).unwrap_or_default();
+    format!("{pod_uid}/{}", endpoint.addresses.join(","))
 }
 
-fn endpoint(service: &Service, backend: &Backend, address: &str) -> Endpoint {
+fn endpoint_for_backend(service: &Service, backend: &Backend, address: &str) -> Endpoint {
     Endpoint {
         addresses: vec![address.to_owned()],
         conditions: Some(EndpointConditions {
@@ -306,23 +405,23 @@ fn endpoint(service: &Service, backend: &Backend, address: &str) -> Endpoint {
     }
 }
 
-pub(super) fn slice_ports(ports: &[Port]) -> Vec<EndpointPort> {
-    let port = |port: &Port| EndpointPort {
+pub(super) fn to_endpoint_ports(ports: &[BackendPort]) -> Vec<EndpointPort> {
+    let to_endpoint_port = |port: &BackendPort| EndpointPort {
         name: Some(port.name.clone()),
         port: Some(port.number),
         protocol: Some(port.protocol.clone()),
         app_protocol: port.app_protocol.clone(),
     };
-    ports.iter().map(port).collect()
+    ports.iter().map(to_endpoint_port).collect()
 }
 
-fn slice_labels(service: &Service) -> BTreeMap<String, String> {
+fn desired_slice_labels(service: &Service) -> BTreeMap<String, String> {
     let mut labels = meta::labels(&service.metadata).clone();
-    labels.remove(HEADLESS);
+    labels.remove(HEADLESS_LABEL);
     if is_headless(service) {
-        labels.insert(HEADLESS.into(), String::new());
+        labels.insert(HEADLESS_LABEL.into(), String::new());
     }
-    labels.insert(SERVICE_NAME.into(), meta::name(&service.metadata).to_owned());
+    labels.insert(SERVICE_NAME_LABEL.into(), meta::name(&service.metadata).to_owned());
     labels.insert(MANAGED_BY.into(), MANAGER.into());
     labels
 }
@@ -337,7 +436,7 @@ fn new_slice(
         metadata: ObjectMeta {
             generate_name: Some(format!("{}-", meta::name(&service.metadata))),
             namespace: service.metadata.namespace.clone(),
-            labels: Some(slice_labels(service)),
+            labels: Some(desired_slice_labels(service)),
             owner_references: Some(vec![meta::controller_reference(service)]),
             ..ObjectMeta::default()
         },
@@ -357,19 +456,22 @@ mod tests {
     use crate::endpoints::backend::plan_backends;
     use crate::endpoints::fixtures::{pod, service};
 
-    fn backends(service: &Service, pods: &[Pod]) -> Vec<Backend> {
+    fn backends_for_pods(service: &Service, pods: &[Pod]) -> Vec<Backend> {
         let pods: Vec<Arc<Pod>> = pods.iter().cloned().map(Arc::new).collect();
         plan_backends(service, &pods, |_| None)
     }
 
-    fn many(range: std::ops::Range<u32>) -> Vec<Pod> {
+    fn numbered_pods(range: std::ops::Range<u32>) -> Vec<Pod> {
         range
             .map(|n| pod(&format!("web-{n:04}"), &Ipv4Addr::from(0x0a00_0000 + n).to_string()))
             .collect()
     }
 
     /// The slices as they are after the plan, with names and revisions.
-    fn after(plan: &SlicePlan, mut observed: Vec<Arc<EndpointSlice>>) -> Vec<Arc<EndpointSlice>> {
+    fn slices_after_plan(
+        plan: &SlicePlan,
+        mut observed: Vec<Arc<EndpointSlice>>,
+    ) -> Vec<Arc<EndpointSlice>> {
         observed.retain(|slice| !plan.delete.contains(slice));
         for update in &plan.update {
             let position = observed
@@ -386,7 +488,7 @@ mod tests {
         observed
     }
 
-    fn shape(plan: &SlicePlan) -> (usize, usize, usize) {
+    fn count_writes(plan: &SlicePlan) -> (usize, usize, usize) {
         (plan.create.len(), plan.update.len(), plan.delete.len())
     }
 
@@ -394,42 +496,47 @@ mod tests {
     fn few_slices_change() {
         let service = service(80, None);
         let plan = plan_slices(&service, &[], vec![]);
-        assert_eq!(shape(&plan), (1, 0, 0), "an empty slice for an empty service");
-        let slices = after(&plan, vec![]);
+        assert_eq!(count_writes(&plan), (1, 0, 0), "an empty slice for an empty service");
+        let slices = slices_after_plan(&plan, vec![]);
         assert_eq!(
-            shape(&plan_slices(&service, &[], slices.clone())),
+            count_writes(&plan_slices(&service, &[], slices.clone())),
             (0, 0, 0),
             "and nothing twice"
         );
 
-        let plan = plan_slices(&service, &backends(&service, &many(0..250)), slices.clone());
-        assert_eq!(shape(&plan), (2, 1, 0), "the empty one is used again");
-        let slices = after(&plan, slices);
+        let plan_for_pods = |numbers: std::ops::Range<u32>, observed: &[Arc<EndpointSlice>]| {
+            let backends = backends_for_pods(&service, &numbered_pods(numbers));
+            plan_slices(&service, &backends, observed.to_vec())
+        };
+
+        let plan = plan_for_pods(0..250, &slices);
+        assert_eq!(count_writes(&plan), (2, 1, 0), "the empty slice is reused");
+        let slices = slices_after_plan(&plan, slices);
         assert_eq!(
             slices.iter().map(|slice| slice.endpoints.len()).collect::<Vec<_>>(),
             [100, 100, 50]
         );
-        assert_eq!(
-            shape(&plan_slices(&service, &backends(&service, &many(0..250)), slices.clone())),
-            (0, 0, 0)
-        );
+        assert_eq!(count_writes(&plan_for_pods(0..250, &slices)), (0, 0, 0));
 
-        let plan = plan_slices(&service, &backends(&service, &many(0..251)), slices.clone());
-        assert_eq!(shape(&plan), (0, 1, 0), "a new pod goes where there is room");
-        let plan = plan_slices(&service, &backends(&service, &many(1..251)), slices.clone());
-        assert_eq!(shape(&plan), (0, 1, 0), "a pod that replaces another takes its place");
-        let plan = plan_slices(&service, &backends(&service, &many(0..200)), slices.clone());
-        assert_eq!(shape(&plan), (0, 0, 1), "an empty slice goes");
+        let plan = plan_for_pods(0..251, &slices);
+        assert_eq!(count_writes(&plan), (0, 1, 0), "a new pod goes where there is room");
+        let plan = plan_for_pods(1..251, &slices);
+        assert_eq!(count_writes(&plan), (0, 1, 0), "a pod that replaces another takes its place");
+        let plan = plan_for_pods(0..200, &slices);
+        assert_eq!(count_writes(&plan), (0, 0, 1), "a slice that becomes empty is deleted");
     }
 
     #[test]
     fn a_pod_that_turns_unready_is_one_update() {
         let service = service(80, None);
-        let mut pods = many(0..3);
-        let slices = after(&plan_slices(&service, &backends(&service, &pods), vec![]), vec![]);
+        let mut pods = numbered_pods(0..3);
+        let slices = slices_after_plan(
+            &plan_slices(&service, &backends_for_pods(&service, &pods), vec![]),
+            vec![],
+        );
         pods[1].status.as_mut().unwrap().conditions.as_mut().unwrap()[0].status = "False".into();
-        let plan = plan_slices(&service, &backends(&service, &pods), slices);
-        assert_eq!(shape(&plan), (0, 1, 0));
+        let plan = plan_slices(&service, &backends_for_pods(&service, &pods), slices);
+        assert_eq!(count_writes(&plan), (0, 1, 0));
         let ready: Vec<Option<bool>> = plan.update[0]
             .endpoints
             .iter()
@@ -441,14 +548,14 @@ mod tests {
     #[test]
     fn slices_follow_the_life_of_their_service() {
         let mut service = service(80, None);
-        let pods = backends(&service, &many(0..2));
-        let slices = after(&plan_slices(&service, &pods, vec![]), vec![]);
+        let pods = backends_for_pods(&service, &numbered_pods(0..2));
+        let slices = slices_after_plan(&plan_slices(&service, &pods, vec![]), vec![]);
         let mut successor = service.clone();
         successor.metadata.uid = Some("another".into());
-        assert_eq!(shape(&plan_slices(&successor, &pods, slices.clone())), (1, 0, 1));
+        assert_eq!(count_writes(&plan_slices(&successor, &pods, slices.clone())), (1, 0, 1));
         service.metadata.deletion_timestamp = service.metadata.creation_timestamp.clone();
-        assert_eq!(shape(&plan_slices(&service, &[], slices)), (0, 1, 0));
-        assert_eq!(shape(&plan_slices(&service, &pods, vec![])), (0, 0, 0));
+        assert_eq!(count_writes(&plan_slices(&service, &[], slices)), (0, 1, 0));
+        assert_eq!(count_writes(&plan_slices(&service, &pods, vec![])), (0, 0, 0));
     }
 
     #[test]
@@ -458,8 +565,12 @@ mod tests {
         service.metadata.labels = crate::testing::labels(&[("team", "shop")]);
         let plan = plan_slices(&service, &[], vec![]);
         let labels = plan.create[0].metadata.labels.clone().unwrap();
-        let expected =
-            [(MANAGED_BY, MANAGER), (SERVICE_NAME, "web"), (HEADLESS, ""), ("team", "shop")];
+        let expected = [
+            (MANAGED_BY, MANAGER),
+            (SERVICE_NAME_LABEL, "web"),
+            (HEADLESS_LABEL, ""),
+            ("team", "shop"),
+        ];
         assert_eq!(Some(labels), crate::testing::labels(&expected));
     }
 }

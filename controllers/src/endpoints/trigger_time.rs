@@ -15,7 +15,7 @@ pub(super) const TRIGGER_TIME: &str = "endpoints.kubernetes.io/last-change-trigg
 
 /// The service's creation if it has no endpoint objects yet. Otherwise the earliest change of
 /// readiness that the `observed` pods do not show. Other changes have no known time.
-pub(super) fn plan<'a>(
+pub(super) fn plan_trigger_time<'a>(
     service: &Service,
     backends: &[Backend],
     observed: Option<impl Iterator<Item = (&'a Option<ObjectReference>, bool)>>,
@@ -32,7 +32,7 @@ pub(super) fn plan<'a>(
 }
 
 /// Sets the annotation, or removes that of an earlier write.
-pub(super) fn annotate(metadata: &mut ObjectMeta, time: Option<Timestamp>) {
+pub(super) fn set_annotation(metadata: &mut ObjectMeta, time: Option<Timestamp>) {
     let mut annotations = metadata.annotations.take().unwrap_or_default();
     annotations.remove(TRIGGER_TIME);
     annotations.extend(time.map(|time| (TRIGGER_TIME.to_owned(), time.to_string())));
@@ -57,7 +57,11 @@ mod tests {
             ("the pod became ready", Some(vec![(&pod, false)]), Some(at(0))),
             ("another change", Some(vec![(&pod, true)]), None),
         ] {
-            assert_eq!(plan(&service, &backends, observed.map(Vec::into_iter)), expected, "{name}");
+            assert_eq!(
+                plan_trigger_time(&service, &backends, observed.map(Vec::into_iter)),
+                expected,
+                "{name}"
+            );
         }
     }
 }

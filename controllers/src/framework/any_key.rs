@@ -30,7 +30,7 @@ impl AnyKey {
         Self(Arc::new(key))
     }
 
-    pub(crate) fn typed<K: QueueKey>(&self) -> &K {
+    pub(crate) fn downcast<K: QueueKey>(&self) -> &K {
         let key: &dyn Any = &*self.0;
         key.downcast_ref().expect("a queue holds keys of one type")
     }

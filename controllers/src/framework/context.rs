@@ -35,7 +35,7 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use crate::Config;
-use crate::framework::cache::{Cache, Shape};
+use crate::framework::cache::{Cache, CacheOptions};
 use crate::framework::countdown::Watched;
 use crate::framework::error::{Doing, Error, ignore_not_found};
 use crate::framework::events::{Recorder, Severity};
@@ -57,7 +57,7 @@ pub(crate) struct Context {
 
 impl Context {
     /// Records an event about `object` in the name of `component`.
-    pub(crate) fn record(
+    pub(crate) fn record_event(
         &self,
         component: &'static str,
         object: &impl Resource<DynamicType = ()>,
@@ -65,7 +65,8 @@ impl Context {
         reason: &'static str,
         message: String,
     ) {
-        self.events.record(component, &meta::object_reference(object), severity, reason, message);
+        let reference = meta::object_reference(object);
+        self.events.record(component, &reference, severity, reason, message);
     }
 
     /// The API of a cluster-scoped kind.
@@ -87,7 +88,9 @@ impl Context {
     ) -> Result<(), kube::Error> {
         let api: Api<K> = Api::within(self.client.clone(), meta::namespace(object.meta()));
         let params = DeleteParams::default().preconditions(preconditions(object.meta()));
-        ignore_not_found(api.delete(meta::name(object.meta()), &params).await).map(drop)
+        let result = api.delete(meta::name(object.meta()), &params).await;
+        ignore_not_found(result)?;
+        Ok(())
     }
 
     /// Patches an object. The server refuses if it has changed meanwhile, and the next
@@ -96,16 +99,18 @@ impl Context {
         &self,
         object: &K,
         mut patch: Value,
-        status: bool,
+        is_status_patch: bool,
     ) -> Result<K, Error> {
+        // The uid and the revision in the patch act as preconditions for the write.
         let meta = object.meta();
         patch.put(&["metadata", "uid"], json!(meta.uid));
         patch.put(&["metadata", "resourceVersion"], json!(meta.resource_version));
+
         let api: Api<K> = Api::within(self.client.clone(), meta::namespace(meta));
         let name = meta::name(meta);
         let params = PatchParams::default();
         let patch = Patch::Merge(&patch);
-        let patched = if status {
+        let patched = if is_status_patch {
             api.patch_status(name, &params, &patch).await
         } else {
             api.patch(name, &params, &patch).await
@@ -145,10 +150,15 @@ macro_rules! caches {
         }
 
         impl Caches {
-            /// Empty caches.
-            #[allow(clippy::needless_update, reason = "some shapes have every part")]
+            /// Creates empty caches.
+            #[allow(clippy::needless_update, reason = "some caches set every option")]
             pub(crate) fn new() -> Self {
-                Self { $($cache: Cache::new(Shape { $($($part: $value,)+)? ..Shape::default() }),)+ }
+                Self {
+                    $($cache: Cache::new(CacheOptions {
+                        $($($part: $value,)+)?
+                        ..CacheOptions::default()
+                    }),)+
+                }
             }
 
             /// Starts the watches. Subscribe first.
@@ -180,13 +190,13 @@ macro_rules! caches {
 
 caches! {
     /// Pods, without the fields that only the kubelet reads.
-    pods: Pod { strip: pods::strip, index: pods::index },
+    pods: Pod { strip: pods::strip_unused_fields, index: pods::index_terms },
     replica_sets: ReplicaSet,
     replication_controllers: ReplicationController,
     deployments: Deployment,
     services: Service,
     /// EndpointSlices, indexed by the key of their service.
-    slices: EndpointSlice { index: indexes::index_slice },
+    slices: EndpointSlice { index: indexes::slice_index_terms },
     endpoints: Endpoints,
     namespaces: Namespace,
     /// Nodes, without their list of images.
@@ -212,11 +222,11 @@ caches! {
     resource_quotas: ResourceQuota,
     disruption_budgets: PodDisruptionBudget,
     /// PersistentVolumes, indexed by the claim that they refer to and by their unique name.
-    volumes: PersistentVolume { index: indexes::index_volume },
+    volumes: PersistentVolume { index: indexes::volume_index_terms },
     claims: PersistentVolumeClaim,
     storage_classes: StorageClass,
     csi_drivers: CSIDriver,
-    attachments: VolumeAttachment { index: indexes::index_attachment },
+    attachments: VolumeAttachment { index: indexes::attachment_index_terms },
     /// The settings of load balancers.
     balancer_settings: ConfigMap
         where "metadata.namespace=kube-system,metadata.name=skiff-load-balancer",
@@ -228,7 +238,7 @@ caches! {
     accounts: ServiceAccount,
     /// Secrets with long-lived tokens, indexed by the key of their account.
     token_secrets: Secret where "type=kubernetes.io/service-account-token" {
-        index: |secret| vec![indexes::account_key(secret).to_string()]
+        index: |secret| vec![indexes::service_account_key(secret).to_string()]
     },
     /// The ConfigMap `kube-root-ca.crt` of every namespace.
     root_ca_maps: ConfigMap where "metadata.name=kube-root-ca.crt",

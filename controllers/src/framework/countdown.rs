@@ -19,7 +19,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 /// Time between two steps.
-const STEP: Duration = Duration::from_secs(2);
+const STEP_INTERVAL: Duration = Duration::from_secs(2);
 /// Most time that one step counts.
 const LONGEST_STEP: Duration = Duration::from_secs(3);
 
@@ -35,63 +35,97 @@ impl Watched {
     }
 
     /// The time for which an object had been as it is.
-    pub(crate) fn unchanged(&self, object: &ObjectMeta) -> Duration {
-        let revision = object.resource_version.as_ref().and_then(|text| text.parse().ok());
-        self.0.as_ref().zip(revision).map_or(Duration::ZERO, |(age, revision)| age(revision))
+    pub(crate) fn time_unchanged(&self, object: &ObjectMeta) -> Duration {
+        let revision: Option<u64> =
+            object.resource_version.as_ref().and_then(|text| text.parse().ok());
+        match (&self.0, revision) {
+            (Some(age_of), Some(revision)) => age_of(revision),
+            _ => Duration::ZERO,
+        }
     }
 }
 
-/// The running countdowns of one controller, by object and reason.
-pub(crate) struct Countdowns<K>(Mutex<HashMap<K, Observed>>);
+/// The running countdowns of one controller. An object has one countdown for each reason to delete
+/// the object, such as a taint of its node.
+pub(crate) struct Countdowns<K>(Mutex<HashMap<K, ObjectCountdowns>>);
 
-/// Time for which each reason has held for one object.
-struct Observed {
+/// The countdowns of one object, as they were at the last step.
+struct ObjectCountdowns {
+    /// The object's uid, which distinguishes the object from a later object with the same name.
     uid: String,
-    at: Instant,
-    lasted: HashMap<String, Duration>,
+    /// The time of the last step.
+    last_step: Instant,
+    /// How long each reason for the deletion has lasted.
+    elapsed_by_reason: HashMap<String, Duration>,
 }
 
 impl<K: Clone + Eq + Hash> Countdowns<K> {
-    /// No countdown runs.
+    /// Creates an empty set of countdowns.
     pub(crate) fn new() -> Self {
         Self(Mutex::default())
     }
 
-    /// Advances the countdowns of an object. `limits` has the reasons that hold now, each
-    /// with the time that it may last; all others begin anew when they return. Returns the
-    /// time until the next step, or `None` if a limit is reached.
-    pub(crate) fn step(&self, key: &K, uid: &str, limits: &[(&str, Duration)]) -> Option<Duration> {
-        self.step_from(Duration::ZERO, key, uid, limits)
-    }
-
-    /// Like [`Self::step`], for reasons that are known to have held for the time `watched`.
-    pub(crate) fn step_from(
+    /// Advances the countdowns of an object by one step.
+    ///
+    /// `limits` lists the reasons that apply now, each with the time that the reason may last. The
+    /// countdown of any other reason is dropped, and starts again if that reason returns.
+    ///
+    /// Returns the time until the next step, or `None` if a reason has reached its limit.
+    pub(crate) fn advance(
         &self,
-        watched: Duration,
         key: &K,
         uid: &str,
         limits: &[(&str, Duration)],
     ) -> Option<Duration> {
-        let mut all = self.0.lock();
-        let before = all.remove(key).filter(|before| before.uid == uid);
-        let mut now = Observed { uid: uid.to_owned(), at: Instant::now(), lasted: HashMap::new() };
-        let mut wait = STEP;
-        for &(reason, limit) in limits {
-            let lasted = before.as_ref().and_then(|before| {
-                let gap = now.at.duration_since(before.at).min(LONGEST_STEP);
-                Some(before.lasted.get(reason)?.saturating_add(gap))
-            });
-            let lasted = lasted.unwrap_or(watched);
-            wait = wait.min(limit.saturating_sub(lasted));
-            now.lasted.insert(reason.to_owned(), lasted);
-        }
-        all.insert(key.clone(), now);
-        (!wait.is_zero()).then_some(wait)
+        self.advance_with_head_start(Duration::ZERO, key, uid, limits)
     }
 
-    /// Ends the countdowns of an object.
+    /// Works like [`Self::advance`], but a new countdown starts at `head_start` instead of zero.
+    /// Use it if the reasons are known to have lasted that long already.
+    pub(crate) fn advance_with_head_start(
+        &self,
+        head_start: Duration,
+        key: &K,
+        uid: &str,
+        limits: &[(&str, Duration)],
+    ) -> Option<Duration> {
+        // Ignore the countdowns of an earlier object that had the same name.
+        let mut countdowns = self.0.lock();
+        let previous = countdowns.remove(key).filter(|previous| previous.uid == uid);
+
+        // Advance the countdown of each reason, and find out how soon the first limit is reached.
+        let now = Instant::now();
+        let mut elapsed_by_reason = HashMap::new();
+        let mut until_next_step = STEP_INTERVAL;
+        for &(reason, limit) in limits {
+            let continued = previous.as_ref().and_then(|previous| previous.elapsed_at(reason, now));
+            let elapsed = continued.unwrap_or(head_start);
+            let remaining = limit.saturating_sub(elapsed);
+            until_next_step = until_next_step.min(remaining);
+            elapsed_by_reason.insert(reason.to_owned(), elapsed);
+        }
+
+        // Save the countdowns for the next step.
+        let current = ObjectCountdowns { uid: uid.to_owned(), last_step: now, elapsed_by_reason };
+        countdowns.insert(key.clone(), current);
+
+        if until_next_step.is_zero() { None } else { Some(until_next_step) }
+    }
+
+    /// Removes all countdowns of an object.
     pub(crate) fn forget(&self, key: &K) {
         self.0.lock().remove(key);
+    }
+}
+
+impl ObjectCountdowns {
+    /// Returns how long `reason` has lasted at the time `now`, or `None` if the reason did not
+    /// apply at the last step.
+    fn elapsed_at(&self, reason: &str, now: Instant) -> Option<Duration> {
+        let elapsed_before = self.elapsed_by_reason.get(reason)?;
+        // After a long gap, assume that this master was not running, and count only one step.
+        let step_length = now.duration_since(self.last_step).min(LONGEST_STEP);
+        Some(elapsed_before.saturating_add(step_length))
     }
 }
 
@@ -99,12 +133,16 @@ impl<K: Clone + Eq + Hash> Countdowns<K> {
 mod tests {
     use super::*;
 
-    const TEN: Duration = Duration::from_secs(10);
+    const TEN_SECONDS: Duration = Duration::from_secs(10);
 
     /// Seconds until a limit is reached.
-    async fn run_down(countdowns: &Countdowns<()>, uid: &str, limits: &[(&str, Duration)]) -> u64 {
+    async fn seconds_until_limit(
+        countdowns: &Countdowns<()>,
+        uid: &str,
+        limits: &[(&str, Duration)],
+    ) -> u64 {
         let begun = Instant::now();
-        while let Some(wait) = countdowns.step(&(), uid, limits) {
+        while let Some(wait) = countdowns.advance(&(), uid, limits) {
             tokio::time::advance(wait).await;
         }
         begun.elapsed().as_secs()
@@ -113,21 +151,25 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn each_object_and_reason_has_its_own_time() {
         let countdowns = Countdowns::new();
-        let seconds = async |uid, limits| run_down(&countdowns, uid, limits).await;
-        assert_eq!(seconds("1", &[("a", TEN)][..]).await, 10);
-        assert_eq!(seconds("1", &[("a", TEN)]).await, 0, "it stays over");
-        assert_eq!(seconds("1", &[("a", Duration::MAX), ("b", TEN)]).await, 10, "a second reason");
-        assert_eq!(seconds("2", &[("b", TEN)]).await, 10, "another object of this name");
+        let seconds = async |uid, limits| seconds_until_limit(&countdowns, uid, limits).await;
+        assert_eq!(seconds("1", &[("a", TEN_SECONDS)][..]).await, 10);
+        assert_eq!(seconds("1", &[("a", TEN_SECONDS)]).await, 0, "it stays over");
+        assert_eq!(
+            seconds("1", &[("a", Duration::MAX), ("b", TEN_SECONDS)]).await,
+            10,
+            "a second reason"
+        );
+        assert_eq!(seconds("2", &[("b", TEN_SECONDS)]).await, 10, "another object of this name");
         countdowns.forget(&());
-        assert_eq!(seconds("2", &[("b", TEN)]).await, 10, "the second time");
+        assert_eq!(seconds("2", &[("b", TEN_SECONDS)]).await, 10, "the second time");
         assert_eq!(seconds("3", &[("b", Duration::ZERO)]).await, 0);
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_night_without_steps_counts_as_one_step() {
         let countdowns = Countdowns::new();
-        countdowns.step(&(), "1", &[("a", TEN)]);
+        countdowns.advance(&(), "1", &[("a", TEN_SECONDS)]);
         tokio::time::advance(Duration::from_secs(8 * 3600)).await;
-        assert_eq!(run_down(&countdowns, "1", &[("a", TEN)]).await, 7);
+        assert_eq!(seconds_until_limit(&countdowns, "1", &[("a", TEN_SECONDS)]).await, 7);
     }
 }

@@ -6,26 +6,42 @@ use std::sync::{Arc, OnceLock};
 
 use crate::framework::any_key::AnyKey;
 
-/// Lines that an observer keeps for the duration of a pass.
-type Notes = Arc<OnceLock<Vec<String>>>;
+/// Lines of text that slow motion stores once during a pass, and reuses for the pass's later
+/// writes.
+type PassNotes = Arc<OnceLock<Vec<String>>>;
+
+/// The description of the pass that a task is running.
+struct RunningPass {
+    /// The name of the controller that runs the pass.
+    controller: &'static str,
+    /// The key that the pass reconciles.
+    key: AnyKey,
+    /// The storage for notes about the pass. It is allocated only when `current_pass` is called.
+    notes: OnceLock<PassNotes>,
+}
 
 tokio::task_local! {
-    static PASS: (&'static str, AnyKey, OnceLock<Notes>);
+    static PASS: RunningPass;
 }
 
-/// The controller and key of the calling task's pass, and a place for notes about it.
-pub fn current_pass() -> Option<(&'static str, String, Notes)> {
-    let found = PASS.try_with(|(controller, key, notes)| {
-        (*controller, format!("{key:?}"), Arc::clone(notes.get_or_init(Notes::default)))
+/// Describes the pass that the calling task is running. Returns the controller's name, the key as
+/// text, and a place to store notes about the pass. Returns `None` outside a pass.
+pub fn current_pass() -> Option<(&'static str, String, PassNotes)> {
+    let description = PASS.try_with(|pass| {
+        let key_text = format!("{:?}", pass.key);
+        let notes = pass.notes.get_or_init(PassNotes::default);
+        (pass.controller, key_text, Arc::clone(notes))
     });
-    found.ok()
+    description.ok()
 }
 
-/// Runs `pass` under its name.
-pub(crate) fn named<F: Future>(
+/// Wraps the future `pass`, so that [`current_pass`] returns `controller` and `key` while the
+/// future runs.
+pub(crate) fn with_current_pass<F: Future>(
     controller: &'static str,
     key: AnyKey,
     pass: F,
 ) -> impl Future<Output = F::Output> {
-    PASS.scope((controller, key, OnceLock::new()), pass)
+    let running_pass = RunningPass { controller, key, notes: OnceLock::new() };
+    PASS.scope(running_pass, pass)
 }

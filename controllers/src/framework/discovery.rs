@@ -13,16 +13,16 @@ const MOVED_GROUPS: [&str; 1] = ["extensions"];
 
 /// The resources at one time.
 #[derive(Debug, Default)]
-pub(crate) struct Discovered {
+pub(crate) struct DiscoveredResources {
     /// All that can be listed and deleted.
-    pub(crate) served: Vec<Served>,
+    pub(crate) served: Vec<ServedResource>,
     /// Groups that may have more: their aggregated API server does not answer.
-    pub(crate) unavailable: Vec<String>,
+    pub(crate) unavailable_groups: Vec<String>,
 }
 
 /// A resource that can be listed and deleted.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) struct Served {
+pub(crate) struct ServedResource {
     /// Its group, best version and plural name.
     pub(crate) resource: ApiResource,
     /// The same in its other versions.
@@ -35,55 +35,86 @@ pub(crate) struct Served {
     pub(crate) deletes_collections: bool,
 }
 
-/// Asks the server for its resources.
-pub(crate) async fn discover(client: &Client) -> Result<Discovered, kube::Error> {
-    let core = client.list_core_api_versions_aggregated().await?;
-    let groups = client.list_api_groups_aggregated().await?;
-    let mut discovered = Discovered::default();
-    core.items.into_iter().chain(groups.items).for_each(|group| discovered.add(group));
+/// Requests the list of all resources from the API server.
+pub(crate) async fn discover_resources(
+    client: &Client,
+) -> Result<DiscoveredResources, kube::Error> {
+    // The core group (`/api`) and the named groups (`/apis`) have separate discovery documents.
+    let core_group = client.list_core_api_versions_aggregated().await?;
+    let named_groups = client.list_api_groups_aggregated().await?;
+
+    let mut discovered = DiscoveredResources::default();
+    for group in core_group.items.into_iter().chain(named_groups.items) {
+        discovered.add_group(group);
+    }
     Ok(discovered)
 }
 
-impl Discovered {
-    /// Adds a group, whose versions come in the order of preference.
-    fn add(&mut self, group: APIGroupDiscovery) {
-        let name = group.metadata.and_then(|metadata| metadata.name).unwrap_or_default();
-        if MOVED_GROUPS.contains(&name.as_str()) {
+impl DiscoveredResources {
+    /// Adds the resources of all versions of an API group.
+    fn add_group(&mut self, group: APIGroupDiscovery) {
+        let group_name = group.metadata.and_then(|metadata| metadata.name).unwrap_or_default();
+        if MOVED_GROUPS.contains(&group_name.as_str()) {
             return;
         }
-        if group.versions.iter().any(|version| version.freshness.as_deref() == Some("Stale")) {
-            self.unavailable.push(name.clone());
+
+        // A version is stale if its aggregated API server does not respond.
+        let has_stale_version =
+            group.versions.iter().any(|version| version.freshness.as_deref() == Some("Stale"));
+        if has_stale_version {
+            self.unavailable_groups.push(group_name.clone());
         }
-        for listed in &group.versions {
-            let version = listed.version.as_deref().unwrap_or_default();
-            for served in listed.resources.iter().filter_map(|one| Served::of(&name, version, one))
-            {
-                match self.served.iter_mut().find(|best| best.is(&name, &served.resource.plural)) {
-                    Some(best) => best.other_versions.push(served.resource),
-                    None => self.served.push(served),
+
+        // The API server lists a group's versions in the order of preference.
+        for version in &group.versions {
+            let version_name = version.version.as_deref().unwrap_or_default();
+            for entry in &version.resources {
+                if let Some(served) =
+                    ServedResource::from_discovery(&group_name, version_name, entry)
+                {
+                    self.add_resource(served);
                 }
             }
         }
     }
+
+    /// Adds one version of a resource. The version that is added first is the preferred version.
+    fn add_resource(&mut self, served: ServedResource) {
+        let group = &served.resource.group;
+        let plural = &served.resource.plural;
+        let preferred =
+            self.served.iter_mut().find(|known| known.has_group_and_plural(group, plural));
+        match preferred {
+            Some(preferred) => preferred.other_versions.push(served.resource),
+            None => self.served.push(served),
+        }
+    }
 }
 
-impl Served {
-    /// Whether this is the resource of that group and plural name.
-    pub(crate) fn is(&self, group: &str, plural: &str) -> bool {
+impl ServedResource {
+    /// Returns whether this resource has the given API group and plural name.
+    pub(crate) fn has_group_and_plural(&self, group: &str, plural: &str) -> bool {
         self.resource.group == group && self.resource.plural == plural
     }
 
-    fn of(group: &str, version: &str, listed: &APIResourceDiscovery) -> Option<Self> {
-        let can = |verb: &str| listed.verbs.iter().any(|known| known == verb);
-        let kind =
-            GroupVersionKind::gvk(group, version, listed.response_kind.as_ref()?.kind.as_ref()?);
-        let resource = ApiResource::from_gvk_with_plural(&kind, listed.resource.as_ref()?);
-        (can(verbs::LIST) && can(verbs::DELETE)).then(|| Self {
-            resource,
+    /// Converts an entry of the discovery document. Returns `None` if the entry is incomplete, or
+    /// if the resource cannot be both listed and deleted.
+    fn from_discovery(group: &str, version: &str, entry: &APIResourceDiscovery) -> Option<Self> {
+        let kind = entry.response_kind.as_ref()?.kind.as_ref()?;
+        let plural = entry.resource.as_ref()?;
+
+        let supports = |verb: &str| entry.verbs.iter().any(|supported| supported == verb);
+        if !supports(verbs::LIST) || !supports(verbs::DELETE) {
+            return None;
+        }
+
+        let group_version_kind = GroupVersionKind::gvk(group, version, kind);
+        Some(Self {
+            resource: ApiResource::from_gvk_with_plural(&group_version_kind, plural),
             other_versions: Vec::new(),
-            namespaced: listed.scope.as_deref() == Some("Namespaced"),
-            watchable: can(verbs::WATCH),
-            deletes_collections: can(verbs::DELETE_COLLECTION),
+            namespaced: entry.scope.as_deref() == Some("Namespaced"),
+            watchable: supports(verbs::WATCH),
+            deletes_collections: supports(verbs::DELETE_COLLECTION),
         })
     }
 }

@@ -43,12 +43,12 @@ impl Error {
 /// Adds the action to a client's error.
 pub(crate) trait Doing<T> {
     /// Names the action, lazily: the text is only built for a failure.
-    fn doing(self, what: impl FnOnce() -> String) -> Result<T, Error>;
+    fn doing(self, describe_action: impl FnOnce() -> String) -> Result<T, Error>;
 }
 
 impl<T> Doing<T> for Result<T, kube::Error> {
-    fn doing(self, what: impl FnOnce() -> String) -> Result<T, Error> {
-        self.map_err(|source| Error::Api { what: what(), source })
+    fn doing(self, describe_action: impl FnOnce() -> String) -> Result<T, Error> {
+        self.map_err(|source| Error::Api { what: describe_action(), source })
     }
 }
 
@@ -66,19 +66,21 @@ pub(crate) fn ignore_not_found<T>(
 /// The object `name`, or `None` if the server says that this very object does not exist.
 /// A 404 for a kind or version that is not served stays an error. Use it where the absence
 /// of one object is the reason to delete another.
-pub(crate) fn unless_absent<T>(
+pub(crate) fn ignore_missing_object<T>(
     name: &str,
     result: Result<T, kube::Error>,
 ) -> Result<Option<T>, kube::Error> {
     match result {
-        Err(kube::Error::Api(status))
-            if status.code == 404
-                && status.details.as_ref().is_some_and(|details| details.name == name) =>
-        {
-            Ok(None)
-        }
-        result => result.map(Some),
+        Ok(value) => Ok(Some(value)),
+        Err(err) if is_object_not_found(&err, name) => Ok(None),
+        Err(err) => Err(err),
     }
+}
+
+/// Returns whether the error is a 404 response whose details refer to the object `name`.
+fn is_object_not_found(err: &kube::Error, name: &str) -> bool {
+    let kube::Error::Api(status) = err else { return false };
+    status.code == 404 && status.details.as_ref().is_some_and(|details| details.name == name)
 }
 
 /// The object or its kind is not there.

@@ -22,88 +22,120 @@ use tokio::time::Instant;
 
 use crate::framework::meta;
 
-/// Lifetime of an expectation where a repeated write is refused or harmless. Also the
-/// longest wait, because an event that queues another key may fulfil an expectation.
-const EXPIRY: Duration = Duration::from_secs(30);
-/// Lifetime for pods, as upstream: a repeated creation runs the work twice.
+/// The lifetime of expectations for writes whose repetition is harmless or would be rejected.
+///
+/// This is also the longest time that a key waits before its expectations are checked again. The
+/// check is needed because the event that fulfils an expectation may queue only a different key.
+const DEFAULT_EXPIRY: Duration = Duration::from_secs(30);
+/// The lifetime of expectations for pods, which is the same as in Kubernetes. It is long because a
+/// pod that is created twice would do its work twice.
 const POD_EXPIRY: Duration = Duration::from_secs(300);
 
-/// Outstanding writes per key.
+/// A controller's record of its own writes that its cache does not show yet.
 pub(crate) struct Expectations<K> {
-    all: Mutex<HashMap<K, Expected>>,
+    /// The pending writes of each key in the controller's work queue.
+    pending: Mutex<HashMap<K, PendingWrites>>,
+    /// The time after a key's last write at which the key's expectations expire.
     expiry: Duration,
 }
 
-struct Expected {
+/// The writes that the cache must show before the next pass for one key may run.
+struct PendingWrites {
+    /// The highest revision among the objects that were created or updated.
     revision: u64,
-    deleted: HashSet<String>,
-    since: Instant,
+    /// The uids of the deleted objects that the cache may still show as live.
+    deleted_uids: HashSet<String>,
+    /// The time at which the last write was recorded.
+    last_write: Instant,
 }
 
 impl<K: Clone + Eq + Hash> Expectations<K> {
+    /// Creates an empty set of expectations with the default lifetime.
     pub(crate) fn new() -> Self {
-        Self { all: Mutex::default(), expiry: EXPIRY }
+        Self { pending: Mutex::default(), expiry: DEFAULT_EXPIRY }
     }
 
-    /// Expectations that outlast a longer stall of the watch.
-    pub(crate) fn of_pods() -> Self {
-        Self { expiry: POD_EXPIRY, ..Self::new() }
+    /// Creates an empty set of expectations for writes to pods. These expectations expire later,
+    /// so that they survive a longer interruption of the watch.
+    pub(crate) fn for_pods() -> Self {
+        Self { pending: Mutex::default(), expiry: POD_EXPIRY }
     }
 
-    /// Expects the cache to reach the revision of an object just written.
-    pub(crate) fn wrote(&self, key: &K, written: &ObjectMeta) {
-        let mut all = self.all.lock();
-        let expected = Self::entry(&mut all, key);
-        expected.revision = expected.revision.max(meta::revision(written));
+    /// Records that the pass for `key` has created or updated an object. `written` is the object's
+    /// metadata from the API server's response.
+    pub(crate) fn expect_write(&self, key: &K, written: &ObjectMeta) {
+        let mut pending = self.pending.lock();
+        let writes = Self::renew_pending_writes(&mut pending, key);
+        writes.revision = writes.revision.max(meta::revision(written));
     }
 
-    /// Expects the cache to show the object of `uid` as deleted or being deleted.
-    /// Call it before sending the deletion, and [`Self::kept`] if that fails.
-    pub(crate) fn deleting(&self, key: &K, uid: &str) {
-        Self::entry(&mut self.all.lock(), key).deleted.insert(uid.to_owned());
+    /// Records that the pass for `key` is about to delete the object with this uid.
+    ///
+    /// Call this method before sending the request. If the request fails, call
+    /// [`Self::cancel_expected_deletion`].
+    pub(crate) fn expect_deletion(&self, key: &K, uid: &str) {
+        let mut pending = self.pending.lock();
+        let writes = Self::renew_pending_writes(&mut pending, key);
+        writes.deleted_uids.insert(uid.to_owned());
     }
 
-    /// Takes back the expectation that `uid` is deleted.
-    pub(crate) fn kept(&self, key: &K, uid: &str) {
-        if let Some(expected) = self.all.lock().get_mut(key) {
-            expected.deleted.remove(uid);
+    /// Stops expecting the deletion of the object with this uid.
+    pub(crate) fn cancel_expected_deletion(&self, key: &K, uid: &str) {
+        if let Some(writes) = self.pending.lock().get_mut(key) {
+            writes.deleted_uids.remove(uid);
         }
     }
 
-    /// Forgets a key whose object is gone.
+    /// Removes all expectations of `key`. Call this method when the key's object has been deleted.
     pub(crate) fn forget(&self, key: &K) {
-        self.all.lock().remove(key);
+        self.pending.lock().remove(key);
     }
 
-    /// Longest time to wait before a pass may run, `None` when it may run now.
-    /// `observed` is the cache's revision, `is_live` says whether the cache still
-    /// shows the object of a uid without a deletion timestamp.
-    pub(crate) fn wait(
+    /// Returns `None` if a pass for `key` may run now. Otherwise returns the longest time to wait
+    /// before checking again.
+    ///
+    /// `cache_revision` is the revision that the cache has reached. `is_live` receives a uid, and
+    /// returns whether the cache still shows that object without a deletion timestamp.
+    pub(crate) fn time_to_wait(
         &self,
         key: &K,
-        observed: u64,
+        cache_revision: u64,
         is_live: impl Fn(&str) -> bool,
     ) -> Option<Duration> {
-        let mut all = self.all.lock();
-        let expected = all.get_mut(key)?;
-        expected.deleted.retain(|uid| is_live(uid));
-        let age = expected.since.elapsed();
-        if (expected.revision <= observed && expected.deleted.is_empty()) || age >= self.expiry {
-            all.remove(key);
+        // A key without pending writes does not have to wait.
+        let mut pending = self.pending.lock();
+        let writes = pending.get_mut(key)?;
+
+        // Forget the deletions that the cache already shows.
+        writes.deleted_uids.retain(|uid| is_live(uid));
+
+        // The pass may run if the cache shows all writes, or if the key has waited too long.
+        let age = writes.last_write.elapsed();
+        let is_fulfilled = writes.revision <= cache_revision && writes.deleted_uids.is_empty();
+        let has_expired = age >= self.expiry;
+        if is_fulfilled || has_expired {
+            pending.remove(key);
             return None;
         }
-        Some(self.expiry.saturating_sub(age).min(EXPIRY))
+
+        let until_expiry = self.expiry.saturating_sub(age);
+        Some(until_expiry.min(DEFAULT_EXPIRY))
     }
 
-    fn entry<'a>(all: &'a mut HashMap<K, Expected>, key: &K) -> &'a mut Expected {
+    /// Returns the pending writes of `key`, and restarts the time until they expire. Creates an
+    /// empty record if the key has no pending writes.
+    fn renew_pending_writes<'a>(
+        pending: &'a mut HashMap<K, PendingWrites>,
+        key: &K,
+    ) -> &'a mut PendingWrites {
         let now = Instant::now();
-        let expected = all.entry(key.clone()).or_insert_with(|| Expected {
+        let writes = pending.entry(key.clone()).or_insert_with(|| PendingWrites {
             revision: 0,
-            deleted: HashSet::new(),
-            since: now,
+            deleted_uids: HashSet::new(),
+            last_write: now,
         });
-        expected.since = now;
-        expected
+        writes.last_write = now;
+        writes
     }
 }
 
@@ -111,37 +143,45 @@ impl<K: Clone + Eq + Hash> Expectations<K> {
 mod tests {
     use super::*;
 
-    fn written(revision: u64) -> ObjectMeta {
+    fn metadata_at_revision(revision: u64) -> ObjectMeta {
         ObjectMeta { resource_version: Some(revision.to_string()), ..Default::default() }
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_pass_waits_for_its_own_writes() {
         let expectations = Expectations::new();
-        let gone = |_: &str| false;
-        assert_eq!(expectations.wait(&"web", 5, gone), None, "nothing was written");
-        expectations.wrote(&"web", &written(7));
-        expectations.wrote(&"web", &written(6));
-        assert!(expectations.wait(&"web", 6, gone).is_some());
-        assert_eq!(expectations.wait(&"other", 6, gone), None, "keys are independent");
-        assert_eq!(expectations.wait(&"web", 7, gone), None);
+        let none_is_live = |_: &str| false;
+        assert_eq!(expectations.time_to_wait(&"web", 5, none_is_live), None, "nothing was written");
+        expectations.expect_write(&"web", &metadata_at_revision(7));
+        expectations.expect_write(&"web", &metadata_at_revision(6));
+        assert!(expectations.time_to_wait(&"web", 6, none_is_live).is_some());
+        assert_eq!(
+            expectations.time_to_wait(&"other", 6, none_is_live),
+            None,
+            "keys are independent"
+        );
+        assert_eq!(expectations.time_to_wait(&"web", 7, none_is_live), None);
 
-        expectations.deleting(&"web", "uid-1");
-        expectations.deleting(&"web", "uid-2");
-        expectations.kept(&"web", "uid-2");
-        assert!(expectations.wait(&"web", 9, |uid| uid == "uid-1").is_some());
-        assert_eq!(expectations.wait(&"web", 9, gone), None);
+        expectations.expect_deletion(&"web", "uid-1");
+        expectations.expect_deletion(&"web", "uid-2");
+        expectations.cancel_expected_deletion(&"web", "uid-2");
+        assert!(expectations.time_to_wait(&"web", 9, |uid| uid == "uid-1").is_some());
+        assert_eq!(expectations.time_to_wait(&"web", 9, none_is_live), None);
     }
 
     #[tokio::test(start_paused = true)]
     async fn expectations_expire() {
-        for (expectations, seconds) in [(Expectations::new(), 30), (Expectations::of_pods(), 300)] {
-            expectations.wrote(&"web", &written(100));
-            assert_eq!(expectations.wait(&"web", 0, |_| true), Some(EXPIRY));
+        for (expectations, seconds) in [(Expectations::new(), 30), (Expectations::for_pods(), 300)]
+        {
+            expectations.expect_write(&"web", &metadata_at_revision(100));
+            assert_eq!(expectations.time_to_wait(&"web", 0, |_| true), Some(DEFAULT_EXPIRY));
             tokio::time::advance(Duration::from_secs(seconds - 1)).await;
-            assert_eq!(expectations.wait(&"web", 0, |_| true), Some(Duration::from_secs(1)));
+            assert_eq!(
+                expectations.time_to_wait(&"web", 0, |_| true),
+                Some(Duration::from_secs(1))
+            );
             tokio::time::advance(Duration::from_secs(1)).await;
-            assert_eq!(expectations.wait(&"web", 0, |_| true), None);
+            assert_eq!(expectations.time_to_wait(&"web", 0, |_| true), None);
         }
     }
 }

@@ -24,9 +24,13 @@ pub(crate) const LONGEST_LABEL: usize = 63;
 
 /// `STEM-SUFFIX`, with the stem cut so that the whole has at most `limit` bytes.
 pub(crate) fn derived_name(stem: &str, suffix: &str, limit: usize) -> String {
-    let room = limit.saturating_sub(suffix.len()).saturating_sub(1);
-    // No dash may follow a dot.
-    format!("{}-{suffix}", stem.get(..room).unwrap_or(stem).trim_end_matches('.'))
+    // The suffix and the dash before the suffix are never shortened.
+    let max_stem_length = limit.saturating_sub(suffix.len()).saturating_sub(1);
+    let stem = stem.get(..max_stem_length).unwrap_or(stem);
+
+    // A name is invalid if a dash follows a dot.
+    let stem = stem.trim_end_matches('.');
+    format!("{stem}-{suffix}")
 }
 
 /// The object's name, empty when it has none.
@@ -45,8 +49,8 @@ pub(crate) fn uid(meta: &ObjectMeta) -> &str {
 }
 
 pub(crate) fn labels(meta: &ObjectMeta) -> &BTreeMap<String, String> {
-    static NONE: LazyLock<BTreeMap<String, String>> = LazyLock::new(BTreeMap::new);
-    meta.labels.as_ref().unwrap_or(&NONE)
+    static NO_LABELS: LazyLock<BTreeMap<String, String>> = LazyLock::new(BTreeMap::new);
+    meta.labels.as_ref().unwrap_or(&NO_LABELS)
 }
 
 pub(crate) fn label<'a>(meta: &'a ObjectMeta, name: &str) -> Option<&'a str> {
@@ -105,23 +109,26 @@ pub(crate) fn is_path_segment(name: &str) -> bool {
 
 /// Preconditions of a deletion, so that it never hits another object that has
 /// taken the name meanwhile.
-pub(crate) fn identity(meta: &ObjectMeta) -> Preconditions {
+pub(crate) fn same_uid_preconditions(meta: &ObjectMeta) -> Preconditions {
     Preconditions { uid: meta.uid.clone(), resource_version: None }
 }
 
 /// Preconditions of a deletion that was decided by the object's content: it fails if the
 /// cache has missed a change.
-pub(crate) fn unchanged(meta: &ObjectMeta) -> Preconditions {
-    Preconditions { resource_version: meta.resource_version.clone(), ..identity(meta) }
+pub(crate) fn unchanged_preconditions(meta: &ObjectMeta) -> Preconditions {
+    Preconditions {
+        resource_version: meta.resource_version.clone(),
+        ..same_uid_preconditions(meta)
+    }
 }
 
 /// A reference to `object`, as events carry it.
 pub(crate) fn object_reference<K: Resource<DynamicType = ()>>(object: &K) -> ObjectReference {
-    reference(K::api_version(&()), K::kind(&()), object.meta())
+    reference_from_metadata(K::api_version(&()), K::kind(&()), object.meta())
 }
 
 /// A reference to an object whose kind is known only at run time.
-pub(crate) fn reference(
+pub(crate) fn reference_from_metadata(
     api_version: Cow<'_, str>,
     kind: Cow<'_, str>,
     meta: &ObjectMeta,
@@ -151,12 +158,12 @@ pub(crate) fn selects(selector: &Selector, meta: &ObjectMeta) -> bool {
 
 /// The present moment, cut to the whole seconds that API objects keep.
 pub(crate) fn now() -> Timestamp {
-    whole_seconds(skiff_clock::now())
+    truncate_to_seconds(skiff_clock::now())
 }
 
 /// Drops the fraction of a second.
-pub(crate) fn whole_seconds(at: Timestamp) -> Timestamp {
-    Timestamp::from_second(at.as_second()).unwrap_or(at)
+pub(crate) fn truncate_to_seconds(timestamp: Timestamp) -> Timestamp {
+    Timestamp::from_second(timestamp.as_second()).unwrap_or(timestamp)
 }
 
 /// A number of seconds from an object; negative numbers count as zero.
@@ -165,8 +172,8 @@ pub(crate) fn seconds(number: impl Into<i64>) -> Duration {
 }
 
 /// An API time.
-pub(crate) fn time(at: Timestamp) -> Time {
-    Time(at)
+pub(crate) fn time(timestamp: Timestamp) -> Time {
+    Time(timestamp)
 }
 
 #[cfg(test)]

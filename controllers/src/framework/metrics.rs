@@ -12,37 +12,38 @@ pub(crate) struct QueueMetrics {
     pub(crate) depth: IntGauge,
     pub(crate) adds: IntCounter,
     pub(crate) retries: IntCounter,
-    pub(crate) waited: Histogram,
-    pub(crate) worked: Histogram,
+    pub(crate) queue_duration: Histogram,
+    pub(crate) work_duration: Histogram,
 }
 
 impl QueueMetrics {
     /// The series of the controller `name`.
-    pub(crate) fn of(name: &str) -> anyhow::Result<Self> {
-        static FAMILIES: LazyLock<prometheus::Result<Families>> = LazyLock::new(Families::register);
-        let all = FAMILIES.as_ref()?;
+    pub(crate) fn for_controller(name: &str) -> anyhow::Result<Self> {
+        static FAMILIES: LazyLock<prometheus::Result<MetricFamilies>> =
+            LazyLock::new(MetricFamilies::register);
+        let families = FAMILIES.as_ref()?;
         Ok(Self {
-            depth: all.depth.with_label_values(&[name]),
-            adds: all.adds.with_label_values(&[name]),
-            retries: all.retries.with_label_values(&[name]),
-            waited: all.waited.with_label_values(&[name]),
-            worked: all.worked.with_label_values(&[name]),
+            depth: families.depth.with_label_values(&[name]),
+            adds: families.adds.with_label_values(&[name]),
+            retries: families.retries.with_label_values(&[name]),
+            queue_duration: families.queue_duration.with_label_values(&[name]),
+            work_duration: families.work_duration.with_label_values(&[name]),
         })
     }
 }
 
-struct Families {
+struct MetricFamilies {
     depth: IntGaugeVec,
     adds: IntCounterVec,
     retries: IntCounterVec,
-    waited: HistogramVec,
-    worked: HistogramVec,
+    queue_duration: HistogramVec,
+    work_duration: HistogramVec,
 }
 
-impl Families {
+impl MetricFamilies {
     fn register() -> prometheus::Result<Self> {
         let counter = |name, help| register_int_counter_vec!(name, help, &["name"]);
-        let seconds = |name, help| {
+        let histogram = |name, help| {
             register_histogram_vec!(
                 name,
                 help,
@@ -58,8 +59,11 @@ impl Families {
             )?,
             adds: counter("workqueue_adds_total", "Keys that became ready for a pass.")?,
             retries: counter("workqueue_retries_total", "Passes that failed.")?,
-            waited: seconds("workqueue_queue_duration_seconds", "Time until a ready key's pass.")?,
-            worked: seconds("workqueue_work_duration_seconds", "Time of a pass.")?,
+            queue_duration: histogram(
+                "workqueue_queue_duration_seconds",
+                "Time until a ready key's pass.",
+            )?,
+            work_duration: histogram("workqueue_work_duration_seconds", "Time of a pass.")?,
         })
     }
 }

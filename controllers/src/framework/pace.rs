@@ -9,58 +9,78 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// Passes in a row without any pause.
-const BURST: u32 = 100;
-/// Time after which one more pass is allowed.
-const INTERVAL: Duration = Duration::from_millis(50);
-/// Time at the limit after which a warning is logged.
+/// The number of passes that a key may run in a row without a pause.
+const BURST_PASSES: u32 = 100;
+/// The time in which a key regains the allowance for one pass.
+const REFILL_INTERVAL: Duration = Duration::from_millis(50);
+/// The time that a key must stay at the rate limit before a warning is logged.
 const WARN_AFTER: Duration = Duration::from_secs(10);
 
-/// The passes that a key has used.
+/// The state of the rate limit for one key.
 #[derive(Debug)]
-pub(crate) struct Pace {
-    /// Time at which the full burst is available again.
-    earned: Instant,
-    /// Time since which the key has been at the limit, and whether that was logged.
-    held: Option<(Instant, bool)>,
+pub(crate) struct PassRateLimit {
+    /// The time at which the key may run a full burst again. Each pass moves this time later by
+    /// `REFILL_INTERVAL`, so no counter of passes is needed.
+    full_burst_at: Instant,
+    /// The period during which the key is being slowed down, or `None` if the key has not reached
+    /// the limit. The period ends when the key has regained its full burst.
+    throttling: Option<ThrottlingPeriod>,
 }
 
-impl Pace {
-    /// No pass has run.
+/// A period during which the rate limit slows a key down.
+#[derive(Debug)]
+struct ThrottlingPeriod {
+    /// The time at which the key reached the rate limit.
+    since: Instant,
+    /// Whether a warning about this period has been logged.
+    is_logged: bool,
+}
+
+impl PassRateLimit {
+    /// Creates the rate limit for a key that has not run any pass yet.
     pub(crate) fn new(now: Instant) -> Self {
-        Self { earned: now, held: None }
+        Self { full_burst_at: now, throttling: None }
     }
 
-    /// Counts a pass that begins.
-    pub(crate) fn begin(&mut self, now: Instant) {
-        if self.earned <= now {
-            self.held = None;
+    /// Counts a pass that begins at the time `now`.
+    pub(crate) fn record_pass(&mut self, now: Instant) {
+        // A key that has regained its full burst is no longer throttled.
+        if self.has_full_burst(now) {
+            self.throttling = None;
         }
-        self.earned = skiff_clock::after(self.earned.max(now), INTERVAL);
-        if self.ready_at() > now {
-            self.held.get_or_insert((now, false));
+
+        // Use up the allowance for one pass.
+        let refill_start = self.full_burst_at.max(now);
+        self.full_burst_at = skiff_clock::after(refill_start, REFILL_INTERVAL);
+
+        // If the next pass has to wait, the key has reached the limit.
+        if self.next_pass_at() > now && self.throttling.is_none() {
+            self.throttling = Some(ThrottlingPeriod { since: now, is_logged: false });
         }
     }
 
-    /// When the next pass may begin.
-    pub(crate) fn ready_at(&self) -> Instant {
-        self.earned.checked_sub(INTERVAL.saturating_mul(BURST - 1)).unwrap_or(self.earned)
+    /// Returns the earliest time at which the key's next pass may begin.
+    pub(crate) fn next_pass_at(&self) -> Instant {
+        // One pass is allowed as soon as only the other passes of the burst remain to be refilled.
+        let refill_time_of_others = REFILL_INTERVAL.saturating_mul(BURST_PASSES - 1);
+        self.full_burst_at.checked_sub(refill_time_of_others).unwrap_or(self.full_burst_at)
     }
 
-    /// Whether the full burst is available, so that this can be forgotten.
-    pub(crate) fn is_fresh(&self, now: Instant) -> bool {
-        self.earned <= now
+    /// Returns whether the key may run a full burst. The queue can then drop this state, because a
+    /// new rate limit would behave in the same way.
+    pub(crate) fn has_full_burst(&self, now: Instant) -> bool {
+        self.full_burst_at <= now
     }
 
-    /// Whether to log that passes repeat without end: once until the key rests.
+    /// Returns whether the caller should now warn that the key's passes repeat without end. The
+    /// result is `true` only once in each period of throttling.
     pub(crate) fn should_warn(&mut self, now: Instant) -> bool {
-        match &mut self.held {
-            Some((since, logged)) if !*logged && now.duration_since(*since) >= WARN_AFTER => {
-                *logged = true;
-                true
-            }
-            _ => false,
+        let Some(throttling) = &mut self.throttling else { return false };
+        if throttling.is_logged || now.duration_since(throttling.since) < WARN_AFTER {
+            return false;
         }
+        throttling.is_logged = true;
+        true
     }
 }
 
@@ -71,24 +91,24 @@ mod tests {
     #[test]
     fn a_burst_is_free_and_then_passes_are_spaced() {
         let start = Instant::now();
-        let mut pace = Pace::new(start);
+        let mut rate_limit = PassRateLimit::new(start);
         let mut now = start;
-        let mut logged = 0;
-        for _ in 0..BURST {
-            assert!(pace.ready_at() <= now);
-            pace.begin(now);
+        let mut warnings = 0;
+        for _ in 0..BURST_PASSES {
+            assert!(rate_limit.next_pass_at() <= now);
+            rate_limit.record_pass(now);
         }
         for _ in 0..1000 {
-            assert_eq!(pace.ready_at(), now + INTERVAL);
-            now = pace.ready_at();
-            pace.begin(now);
-            logged += u32::from(pace.should_warn(now));
+            assert_eq!(rate_limit.next_pass_at(), now + REFILL_INTERVAL);
+            now = rate_limit.next_pass_at();
+            rate_limit.record_pass(now);
+            warnings += u32::from(rate_limit.should_warn(now));
         }
-        assert_eq!(logged, 1, "one warning, however long it lasts");
-        assert!(!pace.is_fresh(now));
-        now += INTERVAL * BURST;
-        assert!(pace.is_fresh(now));
-        pace.begin(now);
-        assert!(pace.ready_at() <= now, "a quiet time gives the burst back");
+        assert_eq!(warnings, 1, "one warning, however long it lasts");
+        assert!(!rate_limit.has_full_burst(now));
+        now += REFILL_INTERVAL * BURST_PASSES;
+        assert!(rate_limit.has_full_burst(now));
+        rate_limit.record_pass(now);
+        assert!(rate_limit.next_pass_at() <= now, "a quiet time gives the burst back");
     }
 }

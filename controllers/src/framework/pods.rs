@@ -7,7 +7,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::{ContainerStatus, Pod, PodTemplateSpec, Volume};
+use k8s_openapi::api::core::v1::{
+    Container, ContainerPort, ContainerStatus, Pod, PodSpec, PodTemplateSpec, Volume,
+};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 pub(crate) use skiff_api::pod::{condition, is_ready, is_sidecar, is_terminal, node_name, phase};
 use skiff_api::volume::claim_name;
@@ -16,78 +18,92 @@ use crate::framework::cache::Cache;
 use crate::framework::meta;
 
 /// Index term of the objects that `owner` controls.
-pub(crate) fn controlled_by(owner: &ObjectMeta) -> String {
-    by_controller(meta::namespace(owner), meta::uid(owner))
+pub(crate) fn controlled_by_term(owner: &ObjectMeta) -> String {
+    controller_uid_term(meta::namespace(owner), meta::uid(owner))
 }
 
 /// Anybody can write any uid into a reference, so it counts only in its own namespace.
-fn by_controller(namespace: &str, uid: &str) -> String {
+fn controller_uid_term(namespace: &str, uid: &str) -> String {
     format!("controller/{namespace}/{uid}")
 }
 
 /// Index term of a namespace's pods without a controller.
-pub(crate) fn orphans_in(namespace: &str) -> String {
+pub(crate) fn orphans_term(namespace: &str) -> String {
     format!("orphan/{namespace}")
 }
 
 /// Index term of the pods bound to `node`; empty for unscheduled pods.
-pub(crate) fn on_node(node: &str) -> String {
+pub(crate) fn node_term(node: &str) -> String {
     format!("node/{node}")
 }
 
 /// Index term of an object by its controller, or by its namespace when it has none.
 pub(crate) fn owner_term(meta: &ObjectMeta) -> String {
     match meta::controller_of(meta) {
-        Some(owner) => by_controller(meta::namespace(meta), &owner.uid),
-        None => orphans_in(meta::namespace(meta)),
+        Some(owner) => controller_uid_term(meta::namespace(meta), &owner.uid),
+        None => orphans_term(meta::namespace(meta)),
     }
 }
 
 /// The index terms of a cached pod.
-pub(crate) fn index(pod: &Pod) -> Vec<String> {
-    let mut terms = vec![owner_term(&pod.metadata), on_node(node_name(pod))];
-    terms.extend(claims(pod).map(|claim| with_claim(&claim)));
-    terms.extend(is_terminal(pod).then(|| ENDED.to_owned()));
+pub(crate) fn index_terms(pod: &Pod) -> Vec<String> {
+    let mut terms = vec![owner_term(&pod.metadata), node_term(node_name(pod))];
+    for claim in claim_keys(pod) {
+        terms.push(claim_user_term(&claim));
+    }
+    if is_terminal(pod) {
+        terms.push(TERMINAL_PODS_TERM.to_owned());
+    }
     terms
 }
 
 /// Index term of the pods that have succeeded or failed.
-pub(crate) const ENDED: &str = "ended";
+pub(crate) const TERMINAL_PODS_TERM: &str = "ended";
 
 /// Index term of the pods that use a claim.
-pub(crate) fn with_claim(claim: &meta::Key) -> String {
+pub(crate) fn claim_user_term(claim: &meta::Key) -> String {
     format!("claim/{claim}")
 }
 
 /// The claims that a pod uses, none before it has a node: the agent does not start a
 /// pod whose claim is being deleted.
-pub(crate) fn claims(pod: &Pod) -> impl Iterator<Item = meta::Key> {
+pub(crate) fn claim_keys(pod: &Pod) -> impl Iterator<Item = meta::Key> {
     let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
     let namespace = meta::namespace(&pod.metadata);
-    let name = meta::name(&pod.metadata);
-    volumes
-        .filter(|_| !node_name(pod).is_empty())
-        .filter_map(move |volume| Some(meta::Key::new(namespace, &claim_name(name, volume)?)))
+    let pod_name = meta::name(&pod.metadata);
+    let is_scheduled = !node_name(pod).is_empty();
+
+    let used_volumes = volumes.filter(move |_| is_scheduled);
+    used_volumes.filter_map(move |volume| {
+        let claim = claim_name(pod_name, volume)?;
+        Some(meta::Key::new(namespace, &claim))
+    })
 }
 
 /// Drops the fields that only the kubelet reads.
-pub(crate) fn strip(pod: &mut Pod) {
+pub(crate) fn strip_unused_fields(pod: &mut Pod) {
     let Some(spec) = &mut pod.spec else { return };
-    // Of the volumes, controllers read only the claims.
+
+    // Keep only the volumes that refer to a claim, because controllers read no other volumes.
     let is_claim =
         |volume: &Volume| volume.persistent_volume_claim.is_some() || volume.ephemeral.is_some();
-    spec.volumes = spec
-        .volumes
-        .take()
-        .map(|volumes| volumes.into_iter().filter(is_claim).collect())
-        .filter(|volumes: &Vec<Volume>| !volumes.is_empty());
-    // The pods of DaemonSets name their node by node affinity.
+    if let Some(volumes) = spec.volumes.take() {
+        let claim_volumes: Vec<Volume> = volumes.into_iter().filter(is_claim).collect();
+        if !claim_volumes.is_empty() {
+            spec.volumes = Some(claim_volumes);
+        }
+    }
+
+    // Keep the node affinity, because a DaemonSet's pod specifies its node there.
     if let Some(affinity) = &mut spec.affinity {
         affinity.pod_affinity = None;
         affinity.pod_anti_affinity = None;
     }
+
+    // Controllers do not need the settings that describe how to run a container.
     spec.ephemeral_containers = None;
-    for container in spec.containers.iter_mut().chain(spec.init_containers.iter_mut().flatten()) {
+    let init_containers = spec.init_containers.iter_mut().flatten();
+    for container in spec.containers.iter_mut().chain(init_containers) {
         container.env = None;
         container.env_from = None;
         container.command = None;
@@ -104,27 +120,42 @@ pub(crate) fn strip(pod: &mut Pod) {
 /// The ports that the pod's node forwards to it from the network. They have no socket, so reserving
 /// them would succeed.
 pub(crate) fn host_ports(pod: &Pod) -> impl Iterator<Item = (i32, &str)> {
-    let spec = pod
-        .spec
-        .iter()
-        .filter(|spec| spec.host_network != Some(true) && !skiff_api::pod::is_terminal(pod));
-    let containers = spec.flat_map(|spec| {
-        let inits = spec.init_containers.iter().flatten();
-        spec.containers.iter().chain(inits.filter(|init| skiff_api::pod::is_sidecar(init)))
-    });
-    let is_loopback = |ip: &String| ip.parse().is_ok_and(|ip: std::net::IpAddr| ip.is_loopback());
+    // The node forwards no ports to a pod that uses the host's network or has finished.
+    let spec = pod.spec.iter().filter(|spec| spec.host_network != Some(true) && !is_terminal(pod));
+    let containers = spec.flat_map(main_and_sidecar_containers);
     let ports = containers.flat_map(|container| container.ports.iter().flatten());
-    let ports = ports.filter(move |port| !port.host_ip.as_ref().is_some_and(is_loopback));
-    ports.filter_map(|port| Some((port.host_port?, port.protocol.as_deref().unwrap_or("TCP"))))
+
+    // A port on a loopback address cannot be reached from the network.
+    let reachable_ports = ports.filter(|port| !has_loopback_host_ip(port));
+    reachable_ports.filter_map(|port| {
+        let number = port.host_port?;
+        let protocol = port.protocol.as_deref().unwrap_or("TCP");
+        Some((number, protocol))
+    })
+}
+
+/// Returns the containers that keep running after the pod has started.
+fn main_and_sidecar_containers(spec: &PodSpec) -> impl Iterator<Item = &Container> {
+    let init_containers = spec.init_containers.iter().flatten();
+    let sidecars = init_containers.filter(|container| is_sidecar(container));
+    spec.containers.iter().chain(sidecars)
+}
+
+/// Returns whether the port's `hostIP` is a loopback address, such as 127.0.0.1.
+fn has_loopback_host_ip(port: &ContainerPort) -> bool {
+    let Some(host_ip) = &port.host_ip else { return false };
+    host_ip.parse::<std::net::IpAddr>().is_ok_and(|address| address.is_loopback())
 }
 
 /// The live pods that count for or might be adopted by the controller `uid`.
-pub(crate) fn candidates(pods: &Cache<Pod>, namespace: &str, uid: &str) -> Vec<Arc<Pod>> {
-    pods.indexed_each(&[&by_controller(namespace, uid), &orphans_in(namespace)])
+pub(crate) fn owned_or_orphaned(pods: &Cache<Pod>, namespace: &str, uid: &str) -> Vec<Arc<Pod>> {
+    let owned = controller_uid_term(namespace, uid);
+    let orphaned = orphans_term(namespace);
+    pods.by_index_terms(&[&owned, &orphaned])
 }
 
 /// Whether the pod of this uid is among `pods` and not being deleted.
-pub(crate) fn is_staying(pods: &[Arc<Pod>], uid: &str) -> bool {
+pub(crate) fn has_non_terminating_pod(pods: &[Arc<Pod>], uid: &str) -> bool {
     pods.iter().any(|pod| meta::uid(&pod.metadata) == uid && !meta::is_deleting(&pod.metadata))
 }
 
@@ -137,10 +168,11 @@ pub(crate) fn is_active(pod: &Pod) -> bool {
 
 /// Time since which the pod is ready.
 pub(crate) fn ready_since(pod: &Pod) -> Option<Timestamp> {
-    condition(pod, "Ready")
-        .filter(|ready| ready.status == "True")
-        .and_then(|ready| ready.last_transition_time.as_ref())
-        .map(|time| time.0)
+    let ready = condition(pod, "Ready")?;
+    if ready.status != "True" {
+        return None;
+    }
+    ready.last_transition_time.as_ref().map(|time| time.0)
 }
 
 /// A pod's availability: ready for at least `minReadySeconds`.
@@ -162,29 +194,35 @@ pub(crate) fn availability(pod: &Pod, min_ready: Duration, now: Timestamp) -> Av
     if min_ready.is_zero() {
         return Availability::Available;
     }
-    match ready_since(pod) {
-        Some(since) => match min_ready.checked_sub(skiff_clock::elapsed(since, now)) {
-            Some(rest) if !rest.is_zero() => Availability::In(rest),
-            _ => Availability::Available,
-        },
-        None => Availability::Unready,
-    }
+
+    // Without a timestamp, it is unknown how long the pod has been ready.
+    let Some(became_ready) = ready_since(pod) else {
+        return Availability::Unready;
+    };
+    let ready_for = skiff_clock::elapsed(became_ready, now);
+    let remaining = min_ready.saturating_sub(ready_for);
+    if remaining.is_zero() { Availability::Available } else { Availability::In(remaining) }
 }
 
 /// The statuses of the pod's sidecars.
 pub(crate) fn sidecar_statuses(pod: &Pod) -> impl Iterator<Item = &ContainerStatus> {
-    let all = pod.status.iter().flat_map(|status| status.init_container_statuses.iter().flatten());
-    all.filter(move |status| {
-        let mut inits = pod.spec.iter().flat_map(|spec| spec.init_containers.iter().flatten());
-        inits.any(|init| init.name == status.name && is_sidecar(init))
+    let init_statuses =
+        pod.status.iter().flat_map(|status| status.init_container_statuses.iter().flatten());
+    init_statuses.filter(move |status| {
+        // Only the pod's spec tells whether an init container is a sidecar.
+        let mut init_containers =
+            pod.spec.iter().flat_map(|spec| spec.init_containers.iter().flatten());
+        init_containers.any(|container| container.name == status.name && is_sidecar(container))
     })
 }
 
 /// The most restarts of any main container of the pod, and of any sidecar.
-pub(crate) fn restarts(pod: &Pod) -> [i32; 2] {
-    let count = |status: &ContainerStatus| status.restart_count;
-    let main = pod.status.iter().flat_map(|status| status.container_statuses.iter().flatten());
-    [main.map(count).max(), sidecar_statuses(pod).map(count).max()].map(Option::unwrap_or_default)
+pub(crate) fn max_restart_counts(pod: &Pod) -> [i32; 2] {
+    let main_statuses =
+        pod.status.iter().flat_map(|status| status.container_statuses.iter().flatten());
+    let main_restarts = main_statuses.map(|status| status.restart_count).max();
+    let sidecar_restarts = sidecar_statuses(pod).map(|status| status.restart_count).max();
+    [main_restarts.unwrap_or(0), sidecar_restarts.unwrap_or(0)]
 }
 
 /// A new pod made from `template` and controlled by `owner`. The server
@@ -195,14 +233,14 @@ pub(crate) fn from_template(
     owner_name: &str,
     owner: OwnerReference,
 ) -> Pod {
-    let made = template.metadata.clone().unwrap_or_default();
+    let template_metadata = template.metadata.clone().unwrap_or_default();
     Pod {
         metadata: ObjectMeta {
             generate_name: Some(meta::derived_name(owner_name, "", meta::LONGEST_NAME)),
             namespace: Some(namespace.to_owned()),
-            labels: made.labels,
-            annotations: made.annotations,
-            finalizers: made.finalizers,
+            labels: template_metadata.labels,
+            annotations: template_metadata.annotations,
+            finalizers: template_metadata.finalizers,
             owner_references: Some(vec![owner]),
             ..ObjectMeta::default()
         },
@@ -242,7 +280,11 @@ mod tests {
             pod.metadata.namespace = Some(namespace.into());
             pod.metadata.owner_references = Some(testing::controlled_by("ReplicaSet", "uid-web"));
             pods.apply(pod);
-            assert_eq!(candidates(&pods, "default", "uid-web").len(), expected, "{namespace}");
+            assert_eq!(
+                owned_or_orphaned(&pods, "default", "uid-web").len(),
+                expected,
+                "{namespace}"
+            );
         }
     }
 }

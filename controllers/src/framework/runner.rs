@@ -11,19 +11,19 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use skiff_panics::{Work, guard};
-use tokio::task::{Id, JoinSet};
+use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use tracing::{Instrument, debug, debug_span, warn};
 
 use crate::framework::any_key::{AnyKey, QueueKey};
-use crate::framework::current_pass::named;
+use crate::framework::current_pass::with_current_pass;
 use crate::framework::error::{Error, chain};
 use crate::framework::metrics::QueueMetrics;
-use crate::framework::queue::{AnyQueue, Queue};
+use crate::framework::queue::{Queue, UntypedQueue};
 
 /// Passes of one controller that may run at once. Each mostly waits for the
 /// API server, which batches their writes into one disk sync.
-const CONCURRENT_PASSES: usize = 16;
+const MAX_CONCURRENT_PASSES: usize = 16;
 
 /// When the object needs its next pass, unless a change queues one earlier.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -36,7 +36,10 @@ pub(crate) enum Next {
 
 impl From<Option<Duration>> for Next {
     fn from(delay: Option<Duration>) -> Self {
-        delay.map_or(Self::OnChange, Self::After)
+        match delay {
+            Some(delay) => Self::After(delay),
+            None => Self::OnChange,
+        }
     }
 }
 
@@ -51,77 +54,120 @@ pub(crate) trait Controller: Send + Sync + 'static {
     fn pass(&self, key: &Self::Key) -> impl Future<Output = Result<Next, Error>> + Send;
 }
 
-/// Runs passes for the keys of `queue` until cancelled. Cancelling drops the
-/// running passes between two writes: a lost leadership must not write on.
+/// The future that runs one pass.
+type PassFuture = BoxFuture<'static, Result<Next, Error>>;
+
+/// A function that creates the future of the pass for a key.
+type PassFactory = Box<dyn Fn(AnyKey) -> PassFuture + Send + Sync>;
+
+/// The key and the result of a pass that has ended.
+struct FinishedPass {
+    key: AnyKey,
+    result: Result<Next, Error>,
+}
+
+/// Runs the controller's passes for the keys in `queue`, until `cancel` is cancelled.
+///
+/// Cancellation aborts the running passes, even between two writes, because a master that is no
+/// longer the leader must stop writing.
 pub(crate) fn run<C: Controller>(
     controller: Arc<C>,
     queue: Queue<C::Key>,
     cancel: CancellationToken,
 ) -> BoxFuture<'static, anyhow::Result<()>> {
-    let pass: Pass = Box::new(move |key| {
+    // Hide the controller's type in a closure, so that `run_passes` is compiled only once.
+    let create_pass: PassFactory = Box::new(move |key| {
         let controller = Arc::clone(&controller);
-        Box::pin(async move { controller.pass(key.typed()).await })
+        Box::pin(async move { controller.pass(key.downcast()).await })
     });
-    Box::pin(run_passes(C::NAME, pass, queue.untyped, cancel))
+    Box::pin(run_passes(C::NAME, create_pass, queue.untyped, cancel))
 }
 
-/// Makes the pass for a key. Boxed, so that controllers share the compiled loop.
-type Pass = Box<dyn Fn(AnyKey) -> BoxFuture<'static, Result<Next, Error>> + Send + Sync>;
-
+/// Runs the main loop of the controller whose name is `controller`.
 async fn run_passes(
     controller: &'static str,
-    pass: Pass,
-    queue: Arc<AnyQueue>,
+    create_pass: PassFactory,
+    queue: Arc<UntypedQueue>,
     cancel: CancellationToken,
 ) -> anyhow::Result<()> {
-    let metrics = QueueMetrics::of(controller)?;
-    queue.measure(metrics.clone());
-    let mut passes: JoinSet<(AnyKey, Result<Next, Error>)> = JoinSet::new();
+    let metrics = QueueMetrics::for_controller(controller)?;
+    queue.attach_metrics(metrics.clone());
+
+    let mut passes: JoinSet<FinishedPass> = JoinSet::new();
     loop {
         tokio::select! {
+            // The controller must stop. Abort the running passes, and wait until they have ended.
             () = cancel.cancelled() => {
                 passes.shutdown().await;
                 return Ok(());
             }
-            Some(ended) = passes.join_next_with_id() => settle(controller, &queue, ended)?,
-            key = queue.next(), if passes.len() < CONCURRENT_PASSES => {
-                let pass = named(controller, key.clone(), pass(key.clone()));
-                let span = debug_span!("pass", controller, key = ?key);
-                let timer = metrics.worked.start_timer();
-                passes.spawn(async move {
-                    let name = || format!("{controller} {key:?}");
-                    let next = guard(Work::Controller, name, pass).await;
-                    let next = next.unwrap_or_else(|bug| Err(Error::Unfinished(bug.to_string())));
-                    timer.observe_duration();
-                    (key, next)
-                }.instrument(span));
+
+            // A pass has ended. Its result decides when the key gets the next pass.
+            Some(joined) = passes.join_next() => {
+                let finished_pass = joined?;
+                handle_finished_pass(controller, &queue, finished_pass);
+            }
+
+            // A key is ready, and there is room for another pass.
+            key = queue.next(), if passes.len() < MAX_CONCURRENT_PASSES => {
+                let pass = create_pass(key.clone());
+                spawn_pass(&mut passes, controller, key, pass, &metrics);
             }
         }
     }
 }
 
-/// Keeps the queue of a controller that is left out empty, until cancelled.
-pub(crate) async fn discard(queue: Arc<AnyQueue>, cancel: CancellationToken) -> anyhow::Result<()> {
+/// Takes each key from the queue without running a pass, until `cancel` is cancelled. This keeps
+/// the queue of a disabled controller from growing.
+pub(crate) async fn discard_queued_keys(
+    queue: Arc<UntypedQueue>,
+    cancel: CancellationToken,
+) -> anyhow::Result<()> {
     while let Some(key) = cancel.run_until_cancelled(queue.next()).await {
-        queue.done(&key);
+        queue.finish_pass(&key);
     }
     Ok(())
 }
 
-type Ended = Result<(Id, (AnyKey, Result<Next, Error>)), tokio::task::JoinError>;
+/// Starts `pass` as a new task in `passes`.
+fn spawn_pass(
+    passes: &mut JoinSet<FinishedPass>,
+    controller: &'static str,
+    key: AnyKey,
+    pass: PassFuture,
+    metrics: &QueueMetrics,
+) {
+    // Make the pass visible to slow motion, the log and the metrics.
+    let pass = with_current_pass(controller, key.clone(), pass);
+    let span = debug_span!("pass", controller, key = ?key);
+    let timer = metrics.work_duration.start_timer();
 
-/// Queues the key of an ended pass again if necessary.
-fn settle(controller: &str, queue: &AnyQueue, ended: Ended) -> anyhow::Result<()> {
-    let (_, (key, next)) = ended?;
-    match next {
+    let task = async move {
+        // Catch a panic and treat it as an error, so that one object cannot stop the controller.
+        let describe_pass = || format!("{controller} {key:?}");
+        let outcome = guard(Work::Controller, describe_pass, pass).await;
+        let result = outcome.unwrap_or_else(|panic| Err(Error::Unfinished(panic.to_string())));
+
+        timer.observe_duration();
+        FinishedPass { key, result }
+    };
+    passes.spawn(task.instrument(span));
+}
+
+/// Reports the end of a pass to the queue, and queues the key again if it needs another pass.
+fn handle_finished_pass(controller: &str, queue: &UntypedQueue, finished_pass: FinishedPass) {
+    let FinishedPass { key, result } = finished_pass;
+
+    // A successful pass may request a later pass. A failed pass is always retried.
+    match result {
         Ok(next) => {
-            queue.succeeded(&key);
+            queue.reset_backoff(&key);
             if let Next::After(delay) = next {
                 queue.add_after(key.clone(), delay);
             }
         }
         Err(err) => {
-            let retry = queue.failed(&key);
+            let retry = queue.retry_with_backoff(&key);
             if err.is_expected() {
                 debug!(controller, ?key, ?retry, error = chain(&err), "pass incomplete");
             } else {
@@ -129,13 +175,15 @@ fn settle(controller: &str, queue: &AnyQueue, ended: Ended) -> anyhow::Result<()
             }
         }
     }
-    if queue.should_warn(&key) {
-        // Another client undoes what the passes write, or their own writes queue
-        // the next pass.
+
+    // Passes repeat without end if another client keeps undoing the controller's writes, or if the
+    // writes of each pass queue the next pass.
+    if queue.should_warn_of_endless_passes(&key) {
         warn!(controller, ?key, "passes repeat without end, slowing them down");
     }
-    queue.done(&key);
-    Ok(())
+
+    // From now on, the queue may return the key again.
+    queue.finish_pass(&key);
 }
 
 #[cfg(test)]
@@ -145,11 +193,11 @@ mod tests {
 
     use super::*;
 
-    struct Flaky {
+    struct FlakyController {
         passes: Mutex<Vec<&'static str>>,
     }
 
-    impl Controller for Flaky {
+    impl Controller for FlakyController {
         type Key = &'static str;
         const NAME: &'static str = "flaky";
 
@@ -170,7 +218,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn failures_and_delays_queue_another_pass() {
         for (key, passes) in [("fails twice", 3), ("looks again", 2), ("panics", 2), ("plain", 1)] {
-            let controller = Arc::new(Flaky { passes: Mutex::default() });
+            let controller = Arc::new(FlakyController { passes: Mutex::default() });
             let queue = Queue::new();
             queue.add(key);
             let cancel = CancellationToken::new();

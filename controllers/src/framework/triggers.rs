@@ -21,19 +21,21 @@ use crate::framework::meta::{self, Key};
 use crate::framework::queue::Queue;
 
 impl<K: QueueKey> Queue<K> {
-    /// Queues what `keys` returns for each change in `cache`. It gets the object
+    /// Queues what `affected_keys` returns for each change in `cache`. It gets the object
     /// before and after the change, and must not block.
     pub(crate) fn watches<T, I>(
         &self,
         cache: &Cache<T>,
-        keys: impl Fn(Option<&Arc<T>>, Option<&Arc<T>>) -> I + Send + Sync + 'static,
+        affected_keys: impl Fn(Option<&Arc<T>>, Option<&Arc<T>>) -> I + Send + Sync + 'static,
     ) where
         T: Resource + Clone + Send + Sync + 'static,
         I: IntoIterator<Item = K>,
     {
         let queue = self.clone();
         cache.subscribe(move |old, new| {
-            keys(old, new).into_iter().for_each(|key| queue.add(key));
+            for key in affected_keys(old, new) {
+                queue.add(key);
+            }
         });
     }
 }
@@ -54,8 +56,9 @@ impl Queue<Key> {
         cache: &Cache<impl Resource + Clone + Send + Sync + 'static>,
     ) {
         self.watches(cache, |old, new| {
-            let owner = |object: &Arc<_>| meta::controller_key::<O>(Resource::meta(&**object));
-            old.into_iter().chain(new).filter_map(owner).collect::<Vec<Key>>()
+            let owner_key = |object: &Arc<_>| meta::controller_key::<O>(Resource::meta(&**object));
+            let old_and_new = old.into_iter().chain(new);
+            old_and_new.filter_map(owner_key).collect::<Vec<Key>>()
         });
     }
 
@@ -72,15 +75,17 @@ impl Queue<Key> {
     {
         let owners = owners.clone();
         self.watches(cache, move |old, new| {
-            let orphan = |object: &&Arc<T>| meta::controller_of(object.meta()).is_none();
-            selecting(&owners, old.filter(orphan), new.filter(orphan), &selects)
+            let is_orphan = |object: &&Arc<T>| meta::controller_of(object.meta()).is_none();
+            let old_orphan = old.filter(is_orphan);
+            let new_orphan = new.filter(is_orphan);
+            keys_of_selecting_objects(&owners, old_orphan, new_orphan, &selects)
         });
     }
 }
 
 /// Keys of the objects of `cache` that select a changed object of their
 /// namespace, as it was or as it is.
-pub(crate) fn selecting<O, T>(
+pub(crate) fn keys_of_selecting_objects<O, T>(
     cache: &Cache<O>,
     old: Option<&Arc<T>>,
     new: Option<&Arc<T>>,
@@ -91,9 +96,16 @@ where
     T: Resource,
 {
     let Some(changed) = new.or(old) else { return Vec::new() };
-    let mut selecting = cache.in_namespace(meta::namespace(changed.meta()));
-    selecting.retain(|one| old.into_iter().chain(new).any(|changed| selects(one, changed)));
-    selecting.iter().map(|one| Key::of(one.meta())).collect()
+    let namespace = meta::namespace(changed.meta());
+
+    let mut keys = Vec::new();
+    for candidate in &cache.in_namespace(namespace) {
+        let mut old_and_new = old.into_iter().chain(new);
+        if old_and_new.any(|object| selects(candidate, object)) {
+            keys.push(Key::of(candidate.meta()));
+        }
+    }
+    keys
 }
 
 #[cfg(test)]
@@ -104,14 +116,14 @@ mod tests {
     use k8s_openapi::api::core::v1::Pod;
 
     use super::*;
-    use crate::framework::cache::Shape;
+    use crate::framework::cache::CacheOptions;
     use crate::testing;
 
     /// The keys that wait in the queue.
-    async fn queued(queue: &Queue<Key>) -> Vec<String> {
+    async fn take_queued_names(queue: &Queue<Key>) -> Vec<String> {
         let mut keys = Vec::new();
         while let Ok(key) = tokio::time::timeout(Duration::ZERO, queue.next()).await {
-            queue.done(&key);
+            queue.finish_pass(&key);
             keys.push(key.name);
         }
         keys
@@ -119,31 +131,36 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn changes_queue_the_objects_that_they_concern() {
-        let sets = Cache::<ReplicaSet>::new(Shape::default());
-        let pods = Cache::new(Shape::default());
+        let replica_sets = Cache::<ReplicaSet>::new(CacheOptions::default());
+        let pods = Cache::new(CacheOptions::default());
         let queue = Queue::new();
-        queue.reconciles(&sets);
+        queue.reconciles(&replica_sets);
         queue.owns::<ReplicaSet>(&pods);
-        queue.adopts(&pods, &sets, |set, pod: &Pod| set.metadata.name == pod.metadata.name);
+        queue.adopts(&pods, &replica_sets, |set, pod: &Pod| set.metadata.name == pod.metadata.name);
         for name in ["a", "b"] {
-            sets.apply(ReplicaSet { metadata: testing::meta(name), ..ReplicaSet::default() });
+            replica_sets
+                .apply(ReplicaSet { metadata: testing::meta(name), ..ReplicaSet::default() });
         }
-        assert_eq!(queued(&queue).await, ["a", "b"]);
+        assert_eq!(take_queued_names(&queue).await, ["a", "b"]);
 
-        let owned = |kind, owner| {
+        let pod_owned_by = |kind, owner| {
             let mut pod = testing::pod("a");
             pod.metadata.owner_references = Some(testing::controlled_by(kind, owner));
             pod
         };
-        pods.apply(owned("ReplicaSet", "uid-b"));
-        assert_eq!(queued(&queue).await, ["b"], "its owner");
-        pods.apply(owned("ReplicaSet", "uid-c"));
-        assert_eq!(queued(&queue).await, ["b", "c"], "the old and the new owner");
+        pods.apply(pod_owned_by("ReplicaSet", "uid-b"));
+        assert_eq!(take_queued_names(&queue).await, ["b"], "its owner");
+        pods.apply(pod_owned_by("ReplicaSet", "uid-c"));
+        assert_eq!(take_queued_names(&queue).await, ["b", "c"], "the old and the new owner");
         pods.apply(testing::pod("a"));
-        assert_eq!(queued(&queue).await, ["c", "a"], "the old owner and the one that may adopt it");
+        assert_eq!(
+            take_queued_names(&queue).await,
+            ["c", "a"],
+            "the old owner and the one that may adopt it"
+        );
         pods.remove(&testing::pod("a"));
-        assert_eq!(queued(&queue).await, ["a"]);
-        pods.apply(owned("Job", "uid-b"));
-        assert!(queued(&queue).await.is_empty(), "another kind owns it");
+        assert_eq!(take_queued_names(&queue).await, ["a"]);
+        pods.apply(pod_owned_by("Job", "uid-b"));
+        assert!(take_queued_names(&queue).await.is_empty(), "another kind owns it");
     }
 }

@@ -23,24 +23,24 @@ pub(crate) type Uid = Arc<str>;
 
 /// Group and kind, shared by all objects of a kind.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub(crate) struct Kind {
+pub(crate) struct GroupKind {
     /// API group, empty for the core group.
     pub(crate) group: String,
     /// Such as `Pod`.
     pub(crate) kind: String,
 }
 
-impl Kind {
+impl GroupKind {
     /// Whether the `kind` of a reference means this one. Kubernetes accepts lower case too.
-    pub(crate) fn is_called(&self, kind: &str) -> bool {
+    pub(crate) fn matches_kind_name(&self, kind: &str) -> bool {
         self.kind == kind || self.kind.to_ascii_lowercase() == kind
     }
 }
 
 /// The metadata of an object that the collector needs.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) struct Object {
-    pub(crate) kind: Arc<Kind>,
+pub(crate) struct TrackedObject {
+    pub(crate) kind: Arc<GroupKind>,
     /// Empty for a cluster-scoped object.
     pub(crate) namespace: String,
     pub(crate) name: String,
@@ -52,9 +52,9 @@ pub(crate) struct Object {
     pub(crate) orphans: bool,
 }
 
-impl Object {
+impl TrackedObject {
     /// The object of this kind with these metadata.
-    pub(crate) fn of(kind: &Arc<Kind>, meta: &ObjectMeta) -> Self {
+    pub(crate) fn from_metadata(kind: &Arc<GroupKind>, meta: &ObjectMeta) -> Self {
         Self {
             kind: Arc::clone(kind),
             namespace: meta::namespace(meta).to_owned(),
@@ -75,39 +75,40 @@ impl Object {
     /// object in another namespace is no owner, whatever its uid.
     fn can_own(&self, dependent: &Self, owner: &OwnerReference) -> bool {
         self.name == owner.name
-            && self.kind.is_called(&owner.kind)
+            && self.kind.matches_kind_name(&owner.kind)
             && (self.namespace.is_empty() || self.namespace == dependent.namespace)
     }
 
     /// Whether it blocks the deletion of the owner of this uid.
-    fn blocks(&self, uid: &str, owner: &Self) -> bool {
-        let mut references = self.owners.iter().filter(|known| known.uid == uid);
-        references
-            .any(|known| known.block_owner_deletion == Some(true) && owner.can_own(self, known))
+    fn blocks_deletion_of(&self, uid: &str, owner: &Self) -> bool {
+        let mut references = self.owners.iter().filter(|reference| reference.uid == uid);
+        references.any(|reference| {
+            reference.block_owner_deletion == Some(true) && owner.can_own(self, reference)
+        })
     }
 }
 
 /// All objects and their dependents.
 #[derive(Debug, Default)]
-pub(crate) struct Graph {
-    objects: HashMap<Uid, Object>,
+pub(crate) struct OwnerGraph {
+    objects: HashMap<Uid, TrackedObject>,
     dependents: HashMap<Uid, BTreeSet<Uid>>,
     /// Owners whose deletion a watch has shown, as long as they have dependents.
-    deleted: HashMap<Uid, Object>,
+    deleted: HashMap<Uid, TrackedObject>,
     /// The last owners that were deleted without their dependents, some of which a watch
     /// may show only later.
     orphaning: VecDeque<Uid>,
 }
 
-impl Graph {
+impl OwnerGraph {
     /// Adds or updates an object. Returns the objects that need a pass.
-    pub(crate) fn put(&mut self, uid: Uid, object: Object) -> Vec<Uid> {
+    pub(crate) fn insert_or_update(&mut self, uid: Uid, object: TrackedObject) -> Vec<Uid> {
         self.deleted.remove(&uid);
         let old = self.objects.insert(Arc::clone(&uid), object.clone());
         let old_owners = old.as_ref().map(|old| old.owners.as_slice()).unwrap_or_default();
         for owner in old_owners {
-            if !object.owners.iter().any(|known| known.uid == owner.uid) {
-                self.unlink(&owner.uid, &uid);
+            if !object.owners.iter().any(|current| current.uid == owner.uid) {
+                self.unlink_dependent(&owner.uid, &uid);
             }
         }
         for owner in &object.owners {
@@ -116,22 +117,22 @@ impl Graph {
                 .or_default()
                 .insert(Arc::clone(&uid));
         }
-        let mut look = Vec::new();
+        let mut needs_pass = Vec::new();
         // This may have been the last dependent that blocked its owner.
-        look.extend(
+        needs_pass.extend(
             old_owners
                 .iter()
                 .map(|owner| Uid::from(owner.uid.as_str()))
-                .filter(|owner| self.awaits(owner)),
+                .filter(|owner| self.is_awaiting_dependents(owner)),
         );
-        let asks = object.deleting && (object.foreground || object.orphans);
+        let has_finalizer_to_handle = object.deleting && (object.foreground || object.orphans);
         let owners_changed = old.as_ref().is_none_or(|old| old.owners != object.owners);
         // A second deletion may change the policy.
-        let began = asks && old.as_ref() != Some(&object);
-        if began || (owners_changed && !object.owners.is_empty()) {
-            look.push(uid);
+        let deletion_changed = has_finalizer_to_handle && old.as_ref() != Some(&object);
+        if deletion_changed || (owners_changed && !object.owners.is_empty()) {
+            needs_pass.push(uid);
         }
-        look
+        needs_pass
     }
 
     /// Removes a deleted object. Returns the objects that need a pass: its dependents,
@@ -140,15 +141,15 @@ impl Graph {
         if let Some(owner) = self.objects.get(uid).filter(|_| self.dependents.contains_key(uid)) {
             self.deleted.insert(uid.into(), owner.clone());
         }
-        self.take(uid)
+        self.remove_and_unlink(uid)
     }
 
     /// Removes the objects of a kind without taking them for deleted. Returns the objects
     /// that need a pass.
-    pub(crate) fn forget(&mut self, kind: &Kind) -> Vec<Uid> {
+    pub(crate) fn forget_kind(&mut self, kind: &GroupKind) -> Vec<Uid> {
         let of_kind = self.objects.iter().filter(|(_, object)| *object.kind == *kind);
         let uids: Vec<Uid> = of_kind.map(|(uid, _)| Arc::clone(uid)).collect();
-        uids.iter().flat_map(|uid| self.take(uid)).collect()
+        uids.iter().flat_map(|uid| self.remove_and_unlink(uid)).collect()
     }
 
     /// Notes that the dependents of this owner stay without it.
@@ -158,24 +159,25 @@ impl Graph {
     }
 
     /// Whether a watch has shown the deletion of this owner.
-    pub(crate) fn was_deleted(&self, object: &Object, owner: &OwnerReference) -> bool {
+    pub(crate) fn was_deleted(&self, object: &TrackedObject, owner: &OwnerReference) -> bool {
         self.deleted.get(owner.uid.as_str()).is_some_and(|known| known.can_own(object, owner))
     }
 
-    fn take(&mut self, uid: &str) -> Vec<Uid> {
-        let mut look: Vec<Uid> = self.dependents.get(uid).into_iter().flatten().cloned().collect();
+    fn remove_and_unlink(&mut self, uid: &str) -> Vec<Uid> {
+        let mut needs_pass: Vec<Uid> =
+            self.dependents.get(uid).into_iter().flatten().cloned().collect();
         if let Some(old) = self.objects.remove(uid) {
             for owner in &old.owners {
-                self.unlink(&owner.uid, uid);
-                if self.awaits(&owner.uid) {
-                    look.push(Uid::from(owner.uid.as_str()));
+                self.unlink_dependent(&owner.uid, uid);
+                if self.is_awaiting_dependents(&owner.uid) {
+                    needs_pass.push(Uid::from(owner.uid.as_str()));
                 }
             }
         }
-        look
+        needs_pass
     }
 
-    fn unlink(&mut self, owner: &str, dependent: &str) {
+    fn unlink_dependent(&mut self, owner: &str, dependent: &str) {
         if let Some(dependents) = self.dependents.get_mut(owner) {
             dependents.remove(dependent);
             if dependents.is_empty() {
@@ -185,16 +187,16 @@ impl Graph {
         }
     }
 
-    fn awaits(&self, uid: &str) -> bool {
-        self.objects.get(uid).is_some_and(Object::awaits_dependents)
+    fn is_awaiting_dependents(&self, uid: &str) -> bool {
+        self.objects.get(uid).is_some_and(TrackedObject::awaits_dependents)
     }
 
-    pub(crate) fn get(&self, uid: &str) -> Option<&Object> {
+    pub(crate) fn get(&self, uid: &str) -> Option<&TrackedObject> {
         self.objects.get(uid)
     }
 
     /// The objects that name `uid` as an owner.
-    pub(crate) fn dependents(&self, uid: &str) -> impl Iterator<Item = (&Uid, &Object)> {
+    pub(crate) fn dependents(&self, uid: &str) -> impl Iterator<Item = (&Uid, &TrackedObject)> {
         self.dependents
             .get(uid)
             .into_iter()
@@ -204,83 +206,102 @@ impl Graph {
 
     /// The state of an owner according to the graph; `None` when the server has to be
     /// asked.
-    pub(crate) fn verdict(&self, object: &Object, owner: &OwnerReference) -> Option<Verdict> {
+    pub(crate) fn owner_state(
+        &self,
+        object: &TrackedObject,
+        owner: &OwnerReference,
+    ) -> Option<OwnerState> {
         let known =
             self.objects.get(owner.uid.as_str()).filter(|known| known.can_own(object, owner))?;
-        Some(if known.awaits_dependents() { Verdict::Awaiting } else { Verdict::Solid })
+        Some(if known.awaits_dependents() {
+            OwnerState::AwaitingDependents
+        } else {
+            OwnerState::Alive
+        })
     }
 
     /// Whether an object and all its owners stay, so that its pass would do nothing.
-    pub(crate) fn stays(&self, uid: &str) -> bool {
+    pub(crate) fn needs_no_pass(&self, uid: &str) -> bool {
         self.get(uid).is_some_and(|object| {
-            let is_solid = |owner| self.verdict(object, owner) == Some(Verdict::Solid);
-            !object.deleting && object.owners.iter().all(is_solid)
+            let is_alive = |owner| self.owner_state(object, owner) == Some(OwnerState::Alive);
+            !object.deleting && object.owners.iter().all(is_alive)
         })
     }
 
     /// The action for an object, given the state of each of its owners.
-    pub(crate) fn plan(&self, uid: &str, object: &Object, verdicts: &[Verdict]) -> Action {
+    pub(crate) fn plan_action(
+        &self,
+        uid: &str,
+        object: &TrackedObject,
+        owner_states: &[OwnerState],
+    ) -> GcAction {
         if object.deleting {
             if object.orphans {
-                return Action::Orphan(
+                return GcAction::Orphan(
                     self.dependents(uid).map(|(uid, _)| Arc::clone(uid)).collect(),
                 );
             }
             if object.foreground {
-                return self.plan_foreground(uid, object);
+                return self.plan_foreground_deletion(uid, object);
             }
-            return Action::Nothing;
+            return GcAction::Nothing;
         }
-        let of = |wanted: Verdict| {
-            object.owners.iter().zip(verdicts).filter(move |(_, known)| **known == wanted)
+        let owners_in_state = |wanted: OwnerState| {
+            object.owners.iter().zip(owner_states).filter(move |(_, state)| **state == wanted)
         };
-        let uids = |wanted| of(wanted).map(|(owner, _)| owner.uid.clone());
+        let uids = |wanted| owners_in_state(wanted).map(|(owner, _)| owner.uid.clone());
         if object.owners.is_empty() {
-            return Action::Nothing;
+            return GcAction::Nothing;
         }
-        let is_orphan = uids(Verdict::Gone).any(|owner| self.orphaning.contains(&owner.into()));
-        if is_orphan || of(Verdict::Solid).next().is_some() {
-            let useless: Vec<String> = uids(Verdict::Gone).chain(uids(Verdict::Awaiting)).collect();
-            return if useless.is_empty() { Action::Nothing } else { Action::Disown(useless) };
+        let is_orphan = uids(OwnerState::Gone).any(|owner| self.orphaning.contains(&owner.into()));
+        if is_orphan || owners_in_state(OwnerState::Alive).next().is_some() {
+            let owners_to_remove: Vec<String> =
+                uids(OwnerState::Gone).chain(uids(OwnerState::AwaitingDependents)).collect();
+            return if owners_to_remove.is_empty() {
+                GcAction::Nothing
+            } else {
+                GcAction::RemoveOwners(owners_to_remove)
+            };
         }
-        let own_dependents = self.dependents(uid).next().is_some();
-        if of(Verdict::Awaiting).next().is_some() && own_dependents {
+        let has_dependents = self.dependents(uid).next().is_some();
+        if owners_in_state(OwnerState::AwaitingDependents).next().is_some() && has_dependents {
             // The owner waits for this object, and this one for its dependents. If one
             // of those waits already, this is a cycle: break it here.
             let cycle = self.dependents(uid).any(|(_, dependent)| dependent.awaits_dependents());
-            return Action::Delete { policy: Policy::Foreground, unblock: cycle };
+            return GcAction::Delete { policy: PropagationPolicy::Foreground, unblock: cycle };
         }
         let policy = match (object.orphans, object.foreground) {
-            (true, _) => Policy::Orphan,
-            (false, true) => Policy::Foreground,
-            (false, false) => Policy::Background,
+            (true, _) => PropagationPolicy::Orphan,
+            (false, true) => PropagationPolicy::Foreground,
+            (false, false) => PropagationPolicy::Background,
         };
-        Action::Delete { policy, unblock: false }
+        GcAction::Delete { policy, unblock: false }
     }
 
-    fn plan_foreground(&self, uid: &str, owner: &Object) -> Action {
-        let is_blocked = self.dependents(uid).any(|(_, dependent)| dependent.blocks(uid, owner));
+    fn plan_foreground_deletion(&self, uid: &str, owner: &TrackedObject) -> GcAction {
+        let is_blocked =
+            self.dependents(uid).any(|(_, dependent)| dependent.blocks_deletion_of(uid, owner));
         // Deleted objects that own each other would queue each other without end.
         let living = self.dependents(uid).filter(|(_, dependent)| !dependent.deleting);
         let living = living.map(|(uid, _)| Arc::clone(uid)).collect();
-        if is_blocked { Action::LookAt(living) } else { Action::Release(living) }
+        if is_blocked { GcAction::QueueDependents(living) } else { GcAction::Release(living) }
     }
 }
 
 /// State of an owner.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Verdict {
+pub(crate) enum OwnerState {
     /// It exists and stays.
-    Solid,
+    Alive,
     /// It is being deleted and waits for its dependents.
-    Awaiting,
+    AwaitingDependents,
     /// It does not exist.
     Gone,
 }
 
 /// Propagation policy: the fate of the dependents of a deleted object.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Policy {
+pub(crate) enum PropagationPolicy {
     /// They stay.
     Orphan,
     /// They are deleted first.
@@ -290,21 +311,21 @@ pub(crate) enum Policy {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Action {
+pub(crate) enum GcAction {
     Nothing,
     /// Remove it from the owners of these dependents, then remove the orphan
     /// finalizer.
     Orphan(Vec<Uid>),
     /// Queue these dependents, for which it still waits.
-    LookAt(Vec<Uid>),
+    QueueDependents(Vec<Uid>),
     /// Remove the foreground finalizer, since nothing blocks it. These dependents are
     /// deleted first, but not awaited.
     Release(Vec<Uid>),
     /// Remove these owners: others remain, or one has orphaned it.
-    Disown(Vec<String>),
+    RemoveOwners(Vec<String>),
     /// Delete it: no owner is left.
     Delete {
-        policy: Policy,
+        policy: PropagationPolicy,
         /// Whether it first stops blocking its owners, since they wait for each other.
         unblock: bool,
     },
@@ -315,11 +336,15 @@ mod tests {
     use super::*;
     use crate::testing;
 
-    fn kind() -> Arc<Kind> {
-        Arc::new(Kind { group: "apps".into(), kind: "ReplicaSet".into() })
+    fn replica_set_kind() -> Arc<GroupKind> {
+        Arc::new(GroupKind { group: "apps".into(), kind: "ReplicaSet".into() })
     }
 
-    fn object(name: &str, owners: &[&str], finalizers: Option<&[&str]>) -> (Uid, Object) {
+    fn object_with_owners(
+        name: &str,
+        owners: &[&str],
+        finalizers: Option<&[&str]>,
+    ) -> (Uid, TrackedObject) {
         let mut meta = testing::meta(name);
         meta.owner_references = Some(
             owners
@@ -331,145 +356,163 @@ mod tests {
             meta.deletion_timestamp = Some(meta::time(meta::now()));
             meta.finalizers = Some(finalizers.iter().map(|name| (*name).to_owned()).collect());
         }
-        (Uid::from(meta::uid(&meta)), Object::of(&kind(), &meta))
+        (Uid::from(meta::uid(&meta)), TrackedObject::from_metadata(&replica_set_kind(), &meta))
     }
 
-    fn graph(objects: &[(Uid, Object)]) -> Graph {
-        let mut graph = Graph::default();
+    fn graph_of(objects: &[(Uid, TrackedObject)]) -> OwnerGraph {
+        let mut graph = OwnerGraph::default();
         for (uid, object) in objects {
-            graph.put(Arc::clone(uid), object.clone());
+            graph.insert_or_update(Arc::clone(uid), object.clone());
         }
         graph
     }
 
     /// The plan for an object whose unknown owners do not exist.
-    fn plan(graph: &Graph, name: &str) -> Action {
+    fn planned_action(graph: &OwnerGraph, name: &str) -> GcAction {
         let uid = format!("uid-{name}");
         let object = graph.get(&uid).unwrap();
-        let verdicts: Vec<Verdict> = object
+        let verdicts: Vec<OwnerState> = object
             .owners
             .iter()
-            .map(|owner| graph.verdict(object, owner).unwrap_or(Verdict::Gone))
+            .map(|owner| graph.owner_state(object, owner).unwrap_or(OwnerState::Gone))
             .collect();
-        graph.plan(&uid, object, &verdicts)
+        graph.plan_action(&uid, object, &verdicts)
     }
 
     #[test]
     fn an_object_is_deleted_after_its_last_owner() {
-        let background = Action::Delete { policy: Policy::Background, unblock: false };
+        let background = GcAction::Delete { policy: PropagationPolicy::Background, unblock: false };
         let uids = |names: &[&str]| {
             names.iter().map(|name| Uid::from(format!("uid-{name}"))).collect::<Vec<_>>()
         };
-        type Case = (&'static str, Vec<(Uid, Object)>, Action);
+        type Case = (&'static str, Vec<(Uid, TrackedObject)>, GcAction);
         let cases: Vec<Case> = vec![
-            ("no owners", vec![object("x", &[], None)], Action::Nothing),
+            ("no owners", vec![object_with_owners("x", &[], None)], GcAction::Nothing),
             (
                 "owner there",
-                vec![object("o", &[], None), object("x", &["o"], None)],
-                Action::Nothing,
+                vec![object_with_owners("o", &[], None), object_with_owners("x", &["o"], None)],
+                GcAction::Nothing,
             ),
-            ("owner gone", vec![object("x", &["o"], None)], background.clone()),
+            ("owner gone", vec![object_with_owners("x", &["o"], None)], background.clone()),
             (
                 "one of two gone",
-                vec![object("o", &[], None), object("x", &["o", "p"], None)],
-                Action::Disown(vec!["uid-p".into()]),
+                vec![
+                    object_with_owners("o", &[], None),
+                    object_with_owners("x", &["o", "p"], None),
+                ],
+                GcAction::RemoveOwners(vec!["uid-p".into()]),
             ),
             (
                 "owner waits for it",
-                vec![object("o", &[], Some(&[FOREGROUND])), object("x", &["o"], None)],
+                vec![
+                    object_with_owners("o", &[], Some(&[FOREGROUND])),
+                    object_with_owners("x", &["o"], None),
+                ],
                 background,
             ),
             (
                 "owner waits and it has dependents",
                 vec![
-                    object("o", &[], Some(&[FOREGROUND])),
-                    object("x", &["o"], None),
-                    object("y", &["x"], None),
+                    object_with_owners("o", &[], Some(&[FOREGROUND])),
+                    object_with_owners("x", &["o"], None),
+                    object_with_owners("y", &["x"], None),
                 ],
-                Action::Delete { policy: Policy::Foreground, unblock: false },
+                GcAction::Delete { policy: PropagationPolicy::Foreground, unblock: false },
             ),
             (
                 "a cycle",
-                vec![object("o", &["x"], Some(&[FOREGROUND])), object("x", &["o"], None)],
-                Action::Delete { policy: Policy::Foreground, unblock: true },
+                vec![
+                    object_with_owners("o", &["x"], Some(&[FOREGROUND])),
+                    object_with_owners("x", &["o"], None),
+                ],
+                GcAction::Delete { policy: PropagationPolicy::Foreground, unblock: true },
             ),
             (
                 "waits for its dependents",
-                vec![object("x", &[], Some(&[FOREGROUND])), object("y", &["x"], None)],
-                Action::LookAt(uids(&["y"])),
+                vec![
+                    object_with_owners("x", &[], Some(&[FOREGROUND])),
+                    object_with_owners("y", &["x"], None),
+                ],
+                GcAction::QueueDependents(uids(&["y"])),
             ),
             (
                 "a cycle that was deleted at once",
                 vec![
-                    object("x", &["y"], Some(&[FOREGROUND])),
-                    object("y", &["x"], Some(&[FOREGROUND])),
+                    object_with_owners("x", &["y"], Some(&[FOREGROUND])),
+                    object_with_owners("y", &["x"], Some(&[FOREGROUND])),
                 ],
-                Action::LookAt(vec![]),
+                GcAction::QueueDependents(vec![]),
             ),
             (
                 "waited long enough",
-                vec![object("x", &[], Some(&[FOREGROUND]))],
-                Action::Release(vec![]),
+                vec![object_with_owners("x", &[], Some(&[FOREGROUND]))],
+                GcAction::Release(vec![]),
             ),
             (
                 "orphans its dependents",
-                vec![object("x", &[], Some(&[ORPHAN])), object("y", &["x"], None)],
-                Action::Orphan(uids(&["y"])),
+                vec![
+                    object_with_owners("x", &[], Some(&[ORPHAN])),
+                    object_with_owners("y", &["x"], None),
+                ],
+                GcAction::Orphan(uids(&["y"])),
             ),
             (
                 "deleting already",
-                vec![object("x", &["o"], Some(&["example.com/hold"]))],
-                Action::Nothing,
+                vec![object_with_owners("x", &["o"], Some(&["example.com/hold"]))],
+                GcAction::Nothing,
             ),
         ];
         for (name, objects, expected) in cases {
-            assert_eq!(plan(&graph(&objects), "x"), expected, "{name}");
+            assert_eq!(planned_action(&graph_of(&objects), "x"), expected, "{name}");
         }
     }
 
     #[test]
     fn an_owner_in_another_namespace_does_not_count() {
-        let (uid, mut owner) = object("o", &[], None);
+        let (uid, mut owner) = object_with_owners("o", &[], None);
         owner.namespace = "elsewhere".into();
-        let graph = graph(&[(uid, owner), object("x", &["o"], None)]);
+        let graph = graph_of(&[(uid, owner), object_with_owners("x", &["o"], None)]);
         let child = graph.get("uid-x").unwrap();
-        assert_eq!(graph.verdict(child, &child.owners[0]), None, "the server decides");
-        let (uid, mut owner) = object("o", &[], None);
+        assert_eq!(graph.owner_state(child, &child.owners[0]), None, "the server decides");
+        let (uid, mut owner) = object_with_owners("o", &[], None);
         owner.namespace = String::new();
-        let graph = self::graph(&[(uid, owner), object("x", &["o"], None)]);
+        let graph = self::graph_of(&[(uid, owner), object_with_owners("x", &["o"], None)]);
         let child = graph.get("uid-x").unwrap();
         assert_eq!(
-            graph.verdict(child, &child.owners[0]),
-            Some(Verdict::Solid),
+            graph.owner_state(child, &child.owners[0]),
+            Some(OwnerState::Alive),
             "cluster-scoped owners are fine"
         );
     }
 
     #[test]
     fn changes_queue_owners_and_dependents() {
-        let mut graph =
-            graph(&[object("o", &[], None), object("x", &["o"], None), object("y", &["o"], None)]);
+        let mut graph = graph_of(&[
+            object_with_owners("o", &[], None),
+            object_with_owners("x", &["o"], None),
+            object_with_owners("y", &["o"], None),
+        ]);
         let uids = |names: &[&str]| {
             names.iter().map(|name| Uid::from(format!("uid-{name}"))).collect::<Vec<_>>()
         };
-        let (uid, deleting) = object("o", &[], Some(&[FOREGROUND]));
-        assert_eq!(graph.put(Arc::clone(&uid), deleting.clone()), uids(&["o"]));
-        assert_eq!(graph.put(uid, deleting), vec![], "nothing changed");
+        let (uid, deleting) = object_with_owners("o", &[], Some(&[FOREGROUND]));
+        assert_eq!(graph.insert_or_update(Arc::clone(&uid), deleting.clone()), uids(&["o"]));
+        assert_eq!(graph.insert_or_update(uid, deleting), vec![], "nothing changed");
         assert_eq!(graph.remove("uid-x"), uids(&["o"]), "its owner waits for it");
         assert_eq!(graph.remove("uid-o"), uids(&["y"]), "what it owned");
     }
 
     #[test]
     fn a_dependent_that_appears_after_its_orphaning_stays() {
-        let mut graph = graph(&[object("x", &["o"], None)]);
+        let mut graph = graph_of(&[object_with_owners("x", &["o"], None)]);
         graph.note_orphaning("uid-o");
-        assert_eq!(plan(&graph, "x"), Action::Disown(vec!["uid-o".into()]));
+        assert_eq!(planned_action(&graph, "x"), GcAction::RemoveOwners(vec!["uid-o".into()]));
     }
 
     #[test]
     fn a_change_of_the_policy_queues_the_owner() {
-        let mut graph = graph(&[object("o", &[], Some(&[FOREGROUND]))]);
-        let (uid, orphaning) = object("o", &[], Some(&[ORPHAN]));
-        assert_eq!(graph.put(Arc::clone(&uid), orphaning), [uid]);
+        let mut graph = graph_of(&[object_with_owners("o", &[], Some(&[FOREGROUND]))]);
+        let (uid, orphaning) = object_with_owners("o", &[], Some(&[ORPHAN]));
+        assert_eq!(graph.insert_or_update(Arc::clone(&uid), orphaning), [uid]);
     }
 }

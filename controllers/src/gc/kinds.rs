@@ -27,61 +27,61 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 use tracing::warn;
 
-use super::graph::{Graph, Kind, Object, Uid};
-use crate::framework::cache::{Cache, RECONNECT, Shape, Untyped};
+use super::graph::{GroupKind, OwnerGraph, TrackedObject, Uid};
+use crate::framework::cache::{Cache, CacheOptions, RECONNECT_DELAYS, UntypedCache};
 use crate::framework::context::Context;
-use crate::framework::discovery::{Discovered, Served, discover};
+use crate::framework::discovery::{DiscoveredResources, ServedResource, discover_resources};
 use crate::framework::error::{Error, chain};
 use crate::framework::meta;
 use crate::framework::queue::Queue;
-use crate::resource_quota::Deleted;
+use crate::resource_quota::DeletionCallback;
 
 /// Time from a change to the next discovery. Definitions come by the dozen.
-const GATHER: Duration = Duration::from_millis(500);
+const DISCOVERY_DELAY: Duration = Duration::from_millis(500);
 /// Time until an aggregated API server that did not answer is asked again.
-const RETRY: Duration = Duration::from_secs(30);
+const DISCOVERY_RETRY_DELAY: Duration = Duration::from_secs(30);
 /// Time for which the collector waits for the first list of a kind.
 const LIST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Metadata of an object of any kind.
-pub(super) type Metadata = PartialObjectMeta<DynamicObject>;
+pub(super) type AnyObjectMetadata = PartialObjectMeta<DynamicObject>;
 
 /// The served kinds and their watches.
-pub(super) struct Kinds {
+pub(super) struct KindWatches {
     client: Client,
-    graph: Arc<Mutex<Graph>>,
+    graph: Arc<Mutex<OwnerGraph>>,
     queue: Queue<Uid>,
-    deleted: Deleted,
+    deleted: DeletionCallback,
     /// Kinds that come from the caches of other controllers.
-    shared: Vec<Kind>,
+    shared: Vec<GroupKind>,
     /// Empty before the first discovery.
-    known: watch::Sender<HashMap<Kind, Known>>,
+    known: watch::Sender<HashMap<GroupKind, DiscoveredKind>>,
     outdated: Arc<Notify>,
     /// The panic of a watch, which may have left the graph half changed.
     panicked: Arc<OnceLock<Panicked>>,
 }
 
-struct Known {
-    served: Served,
+struct DiscoveredKind {
+    served: ServedResource,
     /// `None` if another controller watches the kind, or nobody.
-    watch: Option<Watch>,
+    watch: Option<MetadataWatch>,
 }
 
 /// Ends when it is dropped.
-struct Watch {
-    cache: Cache<Metadata>,
+struct MetadataWatch {
+    cache: Cache<AnyObjectMetadata>,
     awaited_until: Instant,
     _feed: AbortOnDropHandle<()>,
 }
 
-impl Kinds {
+impl KindWatches {
     /// Subscribes to the caches of other controllers. Changes go into `graph`, and the
     /// objects that they concern into `queue`.
     pub(super) fn new(
         context: &Context,
-        graph: &Arc<Mutex<Graph>>,
+        graph: &Arc<Mutex<OwnerGraph>>,
         queue: &Queue<Uid>,
-        deleted: Deleted,
+        deleted: DeletionCallback,
     ) -> Self {
         let mut kinds = Self {
             client: context.client.clone(),
@@ -94,45 +94,45 @@ impl Kinds {
             panicked: Arc::default(),
         };
         let caches = &context.caches;
-        kinds.share(&caches.pods);
-        kinds.share(&caches.replica_sets);
-        kinds.share(&caches.replication_controllers);
-        kinds.share(&caches.deployments);
-        kinds.share(&caches.services);
-        kinds.share(&caches.slices);
-        kinds.share(&caches.endpoints);
-        kinds.share(&caches.namespaces);
-        kinds.share(&caches.accounts);
-        kinds.share(&caches.nodes);
-        kinds.share(&caches.leases);
-        kinds.share(&caches.daemon_sets);
-        kinds.share(&caches.controller_revisions);
-        kinds.share(&caches.jobs);
-        kinds.share(&caches.disruption_budgets);
-        kinds.share(&caches.signing_requests);
-        kinds.share(&caches.csi_drivers);
-        kinds.share(&caches.attachments);
+        kinds.use_shared_cache(&caches.pods);
+        kinds.use_shared_cache(&caches.replica_sets);
+        kinds.use_shared_cache(&caches.replication_controllers);
+        kinds.use_shared_cache(&caches.deployments);
+        kinds.use_shared_cache(&caches.services);
+        kinds.use_shared_cache(&caches.slices);
+        kinds.use_shared_cache(&caches.endpoints);
+        kinds.use_shared_cache(&caches.namespaces);
+        kinds.use_shared_cache(&caches.accounts);
+        kinds.use_shared_cache(&caches.nodes);
+        kinds.use_shared_cache(&caches.leases);
+        kinds.use_shared_cache(&caches.daemon_sets);
+        kinds.use_shared_cache(&caches.controller_revisions);
+        kinds.use_shared_cache(&caches.jobs);
+        kinds.use_shared_cache(&caches.disruption_budgets);
+        kinds.use_shared_cache(&caches.signing_requests);
+        kinds.use_shared_cache(&caches.csi_drivers);
+        kinds.use_shared_cache(&caches.attachments);
         kinds
     }
 
     /// Keeps the watches in line with discovery.
-    pub(super) async fn follow(&self) -> Infallible {
+    pub(super) async fn follow_discovery(&self) -> Infallible {
         loop {
             if let Some(bug) = self.panicked.get() {
                 bug.resume();
             }
-            match discover(&self.client).await {
+            match discover_resources(&self.client).await {
                 Ok(discovered) => {
-                    let is_partial = !discovered.unavailable.is_empty();
-                    self.known.send_modify(|known| self.renew(known, discovered));
+                    let is_partial = !discovered.unavailable_groups.is_empty();
+                    self.known.send_modify(|known| self.update_watches(known, discovered));
                     tokio::select! {
                         () = self.outdated.notified() => {}
-                        () = sleep(RETRY), if is_partial => {}
+                        () = sleep(DISCOVERY_RETRY_DELAY), if is_partial => {}
                     }
                 }
                 Err(err) => warn!(error = chain(&err), "cannot discover kinds, will try again"),
             }
-            sleep(GATHER).await;
+            sleep(DISCOVERY_DELAY).await;
         }
     }
 
@@ -142,12 +142,12 @@ impl Kinds {
     }
 
     /// The resource of a kind.
-    pub(super) fn served(&self, kind: &Kind) -> Result<Served, Error> {
+    pub(super) fn served_resource(&self, kind: &GroupKind) -> Result<ServedResource, Error> {
         let known = self.known.borrow();
-        let mut in_group = known.iter().filter(|(one, _)| one.group == kind.group);
+        let mut in_group = known.iter().filter(|(candidate, _)| candidate.group == kind.group);
         let found = known
             .get_key_value(kind)
-            .or_else(|| in_group.find(|(one, _)| one.is_called(&kind.kind)));
+            .or_else(|| in_group.find(|(candidate, _)| candidate.matches_kind_name(&kind.kind)));
         found.map(|(_, known)| known.served.clone()).ok_or_else(|| {
             self.discover_again();
             Error::Unfinished(format!("the server does not serve {}.{}", kind.kind, kind.group))
@@ -155,23 +155,26 @@ impl Kinds {
     }
 
     /// Whether no list of this kind is outstanding.
-    pub(super) fn is_listed(&self, kind: &Kind) -> bool {
+    pub(super) fn is_listed(&self, kind: &GroupKind) -> bool {
         let known = self.known.borrow();
         let watch = known.get(kind).and_then(|known| known.watch.as_ref());
         watch.is_none_or(|watch| watch.cache.is_synced())
     }
 
     /// The kinds that are not listed yet, and in which an owner of `namespace` can have dependents.
-    pub(super) fn unlisted(&self, namespace: &str) -> Vec<Served> {
+    pub(super) fn unlisted_kinds(&self, namespace: &str) -> Vec<ServedResource> {
         let known = self.known.borrow();
-        let kinds = known.values().filter(|it| it.served.namespaced || namespace.is_empty());
-        let found = kinds.filter(|it| it.watch.as_ref().is_some_and(|it| !it.cache.is_synced()));
-        found.map(|it| it.served.clone()).collect()
+        known
+            .values()
+            .filter(|kind| kind.served.namespaced || namespace.is_empty())
+            .filter(|kind| kind.watch.as_ref().is_some_and(|watch| !watch.cache.is_synced()))
+            .map(|kind| kind.served.clone())
+            .collect()
     }
 
     /// Waits until each kind is listed or has had its time. Before that, an object could
     /// seem to have no dependents.
-    pub(super) async fn listed(&self) {
+    pub(super) async fn wait_until_listed(&self) {
         // The sender lives in `self`, so the wait cannot fail.
         let _ = self.known.subscribe().wait_for(|known| !known.is_empty()).await;
         let awaited: Vec<_> = (self.known.borrow().iter())
@@ -179,7 +182,7 @@ impl Kinds {
             .filter(|(_, watch)| !watch.cache.is_synced() && Instant::now() < watch.awaited_until)
             .map(|(kind, watch)| (kind.clone(), watch.cache.clone(), watch.awaited_until))
             .collect();
-        for (Kind { group, kind }, cache, until) in awaited {
+        for (GroupKind { group, kind }, cache, until) in awaited {
             if timeout_at(until, cache.synced()).await.is_err() {
                 warn!(group, kind, "cannot list this kind, collecting garbage without it");
             }
@@ -187,97 +190,110 @@ impl Kinds {
     }
 
     /// Begins, moves and ends watches.
-    fn renew(&self, known: &mut HashMap<Kind, Known>, discovered: Discovered) {
+    fn update_watches(
+        &self,
+        known: &mut HashMap<GroupKind, DiscoveredKind>,
+        discovered: DiscoveredResources,
+    ) {
         let mut before = std::mem::take(known);
         for served in discovered.served {
             let resource = &served.resource;
-            let kind = Kind { group: resource.group.clone(), kind: resource.kind.clone() };
+            let kind = GroupKind { group: resource.group.clone(), kind: resource.kind.clone() };
             let watch = match before.remove(&kind) {
                 Some(old) if old.served == served => old.watch,
                 // In the same cache, the new version's list shows what was deleted meanwhile.
-                Some(Known { served: old, watch: Some(watch) })
+                Some(DiscoveredKind { served: old, watch: Some(watch) })
                     if old.resource.plural == resource.plural =>
                 {
-                    Some(self.feed(watch.cache, &served))
+                    Some(self.spawn_watch(watch.cache, &served))
                 }
                 Some(_) if !self.shared.contains(&kind) => {
-                    self.forget(&kind);
-                    self.watch(&kind, &served)
+                    self.forget_kind(&kind);
+                    self.start_watch_if_needed(&kind, &served)
                 }
-                _ => self.watch(&kind, &served),
+                _ => self.start_watch_if_needed(&kind, &served),
             };
-            known.insert(kind, Known { served, watch });
+            known.insert(kind, DiscoveredKind { served, watch });
         }
         for (kind, old) in before {
-            if discovered.unavailable.contains(&kind.group) {
+            if discovered.unavailable_groups.contains(&kind.group) {
                 known.insert(kind, old);
             } else {
                 drop(old);
-                self.forget(&kind);
+                self.forget_kind(&kind);
             }
         }
     }
 
     /// Takes a kind out of the graph. Its objects may exist and be served again.
-    fn forget(&self, kind: &Kind) {
-        let concerned = self.graph.lock().forget(kind);
-        concerned.into_iter().for_each(|uid| self.queue.add(uid));
+    fn forget_kind(&self, kind: &GroupKind) {
+        let needs_pass = self.graph.lock().forget_kind(kind);
+        needs_pass.into_iter().for_each(|uid| self.queue.add(uid));
     }
 
     /// Begins to watch a kind, if it needs that.
-    fn watch(&self, kind: &Kind, served: &Served) -> Option<Watch> {
+    fn start_watch_if_needed(
+        &self,
+        kind: &GroupKind,
+        served: &ServedResource,
+    ) -> Option<MetadataWatch> {
         // Events change too often to be worth a place in the graph, and expire by themselves.
-        let is_event = served.is("", "events") || served.is("events.k8s.io", "events");
+        let is_event = served.has_group_and_plural("", "events")
+            || served.has_group_and_plural("events.k8s.io", "events");
         if self.shared.contains(kind) || !served.watchable || is_event {
             return None;
         }
-        let cache = Cache::new(Shape { strip: strip_metadata, ..Shape::default() });
-        self.subscribe(kind.clone(), served.resource.plural.clone(), &cache.untyped);
-        if served.is("apiextensions.k8s.io", "customresourcedefinitions")
-            || served.is("apiregistration.k8s.io", "apiservices")
+        let cache = Cache::new(CacheOptions { strip: strip_metadata, ..CacheOptions::default() });
+        self.subscribe_graph_to_cache(kind.clone(), served.resource.plural.clone(), &cache.untyped);
+        if served.has_group_and_plural("apiextensions.k8s.io", "customresourcedefinitions")
+            || served.has_group_and_plural("apiregistration.k8s.io", "apiservices")
         {
             let outdated = Arc::clone(&self.outdated);
             cache.subscribe(move |_, _| outdated.notify_one());
         }
-        Some(self.feed(cache, served))
+        Some(self.spawn_watch(cache, served))
     }
 
     /// Watches the best version, and after each failed list the next one: the stored version
     /// needs no conversion webhook.
-    fn feed(&self, cache: Cache<Metadata>, served: &Served) -> Watch {
+    fn spawn_watch(
+        &self,
+        cache: Cache<AnyObjectMetadata>,
+        served: &ServedResource,
+    ) -> MetadataWatch {
         let client = self.client.clone();
         let resource = &served.resource;
         let versions = Vec::from_iter(once(resource).chain(&served.other_versions).cloned());
-        let events = stream::iter(versions)
-            .cycle()
-            .flat_map(move |version| until_list_fails(Api::all_with(client.clone(), &version)));
+        let events = stream::iter(versions).cycle().flat_map(move |version| {
+            watch_until_list_fails(Api::all_with(client.clone(), &version))
+        });
         let events = events.boxed();
         let fed = cache.clone();
         let name = format!("{}/{}", resource.api_version, resource.plural);
         let panicked = Arc::clone(&self.panicked);
         let outdated = Arc::clone(&self.outdated);
         let feed = async move {
-            let feed = fed.feed(&name, events, CancellationToken::new());
+            let feed = fed.feed_from_watch(&name, events, CancellationToken::new());
             if let Err(bug) = guard(Work::Controller, || format!("cache of {name}"), feed).await {
                 panicked.get_or_init(|| bug);
                 outdated.notify_one();
             }
         };
         let awaited_until = skiff_clock::after(Instant::now(), LIST_TIMEOUT);
-        Watch { cache, awaited_until, _feed: AbortOnDropHandle::new(tokio::spawn(feed)) }
+        MetadataWatch { cache, awaited_until, _feed: AbortOnDropHandle::new(tokio::spawn(feed)) }
     }
 
     /// Uses the cache of another controller for a kind.
-    fn share<K: Resource<DynamicType = ()> + Clone + Send + Sync + 'static>(
+    fn use_shared_cache<K: Resource<DynamicType = ()> + Clone + Send + Sync + 'static>(
         &mut self,
         cache: &Cache<K>,
     ) {
-        let kind = Kind { group: K::group(&()).into_owned(), kind: K::kind(&()).into_owned() };
+        let kind = GroupKind { group: K::group(&()).into_owned(), kind: K::kind(&()).into_owned() };
         self.shared.push(kind.clone());
-        self.subscribe(kind, K::plural(&()).into_owned(), &cache.untyped);
+        self.subscribe_graph_to_cache(kind, K::plural(&()).into_owned(), &cache.untyped);
     }
 
-    fn subscribe(&self, kind: Kind, plural: String, cache: &Untyped) {
+    fn subscribe_graph_to_cache(&self, kind: GroupKind, plural: String, cache: &UntypedCache) {
         let graph = Arc::clone(&self.graph);
         let kind = Arc::new(kind);
         let deleted = Arc::clone(&self.deleted);
@@ -286,29 +302,32 @@ impl Kinds {
             let old = old.map(|old| old.metadata());
             let new = new.map(|new| new.metadata());
             let mut graph = graph.lock();
-            let mut look = Vec::new();
+            let mut needs_pass = Vec::new();
             // Another object may have taken the name.
             let replaced = old.filter(|old| new.is_none_or(|new| new.uid != old.uid));
             if let Some(old) = replaced {
-                look.extend(graph.remove(meta::uid(old)));
+                needs_pass.extend(graph.remove(meta::uid(old)));
             }
             if let Some(new) = new {
                 let uid = Uid::from(meta::uid(new));
-                look.extend(graph.put(uid, Object::of(&kind, new)));
+                needs_pass
+                    .extend(graph.insert_or_update(uid, TrackedObject::from_metadata(&kind, new)));
             }
-            look.retain(|uid| !graph.stays(uid));
+            needs_pass.retain(|uid| !graph.needs_no_pass(uid));
             drop(graph);
             if let Some(replaced) = replaced {
                 deleted(&kind.group, &plural, meta::namespace(replaced));
             }
-            look.into_iter().for_each(|uid| queue.add(uid));
+            needs_pass.into_iter().for_each(|uid| queue.add(uid));
         }));
     }
 }
 
 /// A watch that ends with the error of its first failed list.
-fn until_list_fails(api: Api<Metadata>) -> impl Stream<Item = watcher::Result<Event<Metadata>>> {
-    let events = watch_untyped(api, Config::default(), Box::new(RECONNECT));
+fn watch_until_list_fails(
+    api: Api<AnyObjectMetadata>,
+) -> impl Stream<Item = watcher::Result<Event<AnyObjectMetadata>>> {
+    let events = watch_untyped(api, Config::default(), Box::new(RECONNECT_DELAYS));
     stream::unfold(Some(events), |events| async {
         let mut events = events?;
         let event = events.next().await?;
@@ -318,7 +337,7 @@ fn until_list_fails(api: Api<Metadata>) -> impl Stream<Item = watcher::Result<Ev
 }
 
 /// Drops the metadata that `Object::of` does not read.
-fn strip_metadata(object: &mut Metadata) {
+fn strip_metadata(object: &mut AnyObjectMetadata) {
     let meta = &mut object.metadata;
     meta.annotations = None;
     meta.labels = None;

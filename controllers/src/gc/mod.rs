@@ -28,51 +28,54 @@ use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use tracing::debug;
 
-use self::graph::{Action, FOREGROUND, Graph, Kind, ORPHAN, Object, Policy, Uid, Verdict};
-use self::kinds::{Kinds, Metadata};
+use self::graph::{
+    FOREGROUND, GcAction, GroupKind, ORPHAN, OwnerGraph, OwnerState, PropagationPolicy,
+    TrackedObject, Uid,
+};
+use self::kinds::{AnyObjectMetadata, KindWatches};
 use crate::framework::context::Context;
-use crate::framework::discovery::Served;
-use crate::framework::error::{Doing, Error, is_conflict, is_not_found, unless_absent};
+use crate::framework::discovery::ServedResource;
+use crate::framework::error::{Doing, Error, ignore_missing_object, is_conflict, is_not_found};
 use crate::framework::events::Severity::Warning;
 use crate::framework::meta;
 use crate::framework::queue::Queue;
 use crate::framework::runner::{self, Controller, Next};
-use crate::resource_quota::Deleted;
+use crate::resource_quota::DeletionCallback;
 
 const COMPONENT: &str = "garbage-collector-controller";
 
 /// Time after which the server is asked again about a living owner that no watch shows.
-const RECHECK: Duration = Duration::from_secs(15);
+const OWNER_RECHECK_INTERVAL: Duration = Duration::from_secs(15);
 
 /// Number of passes that may wait for an owner whose kind cannot be listed. Its conversion
 /// webhook may hang, and other garbage needs passes too.
-const SLOW_LOOKUPS: usize = 4;
+const MAX_SLOW_LOOKUPS: usize = 4;
 
 /// Time that a foreground deletion spends on dependents that do not block it.
-const HEAD_START: Duration = Duration::from_secs(10);
+const NON_BLOCKING_DEPENDENTS_TIMEOUT: Duration = Duration::from_secs(10);
 
-pub(crate) struct Collector {
+pub(crate) struct GarbageCollector {
     context: Context,
-    graph: Arc<Mutex<Graph>>,
+    graph: Arc<Mutex<OwnerGraph>>,
     queue: Queue<Uid>,
-    kinds: Kinds,
+    kinds: KindWatches,
     slow_lookups: Semaphore,
 }
 
 /// An object as the server has it, and the version in which it could be read.
-struct Live {
+struct LiveObject {
     meta: ObjectMeta,
-    api: Api<Metadata>,
+    api: Api<AnyObjectMetadata>,
 }
 
-impl Collector {
+impl GarbageCollector {
     /// The collector, subscribed to the caches of other controllers. As it sees every
     /// kind, it also calls `deleted` for each deleted object.
-    pub(crate) fn new(context: &Context, deleted: Deleted) -> Self {
+    pub(crate) fn new(context: &Context, deleted: DeletionCallback) -> Self {
         let graph = Arc::default();
         let queue = Queue::new();
-        let kinds = Kinds::new(context, &graph, &queue, deleted);
-        let slow_lookups = Semaphore::new(SLOW_LOOKUPS);
+        let kinds = KindWatches::new(context, &graph, &queue, deleted);
+        let slow_lookups = Semaphore::new(MAX_SLOW_LOOKUPS);
         Self { context: context.clone(), graph, queue, kinds, slow_lookups }
     }
 
@@ -84,59 +87,60 @@ impl Collector {
     ) -> anyhow::Result<()> {
         let collect = async {
             if !collects {
-                return runner::discard(self.queue.untyped.clone(), cancel.clone()).await;
+                return runner::discard_queued_keys(self.queue.untyped.clone(), cancel.clone())
+                    .await;
             }
-            cancel.run_until_cancelled(self.kinds.listed()).await;
+            cancel.run_until_cancelled(self.kinds.wait_until_listed()).await;
             runner::run(Arc::clone(&self), self.queue.clone(), cancel.clone()).await
         };
         tokio::select! {
-            ended = collect => ended,
-            never = self.kinds.follow() => match never {},
+            result = collect => result,
+            never = self.kinds.follow_discovery() => match never {},
         }
     }
 
     /// Reads an object in the best version that works; `None` if the server says that it
     /// does not exist. The stored version needs no conversion webhook, which may be gone.
-    async fn read(
+    async fn read_in_any_version(
         &self,
-        served: &Served,
+        served: &ServedResource,
         namespace: &str,
         name: &str,
-    ) -> Result<Option<Live>, kube::Error> {
+    ) -> Result<Option<LiveObject>, kube::Error> {
         let read_in = async |resource| {
             let client = self.context.client.clone();
-            let api: Api<Metadata> = if served.namespaced {
+            let api: Api<AnyObjectMetadata> = if served.namespaced {
                 Api::namespaced_with(client, namespace, resource)
             } else {
                 Api::all_with(client, resource)
             };
-            let found = unless_absent(name, api.get(name).await)?;
-            Ok(found.map(|found| Live { meta: found.metadata, api }))
+            let found = ignore_missing_object(name, api.get(name).await)?;
+            Ok(found.map(|found| LiveObject { meta: found.metadata, api }))
         };
-        let best = read_in(&served.resource).await;
-        if best.as_ref().is_err_and(|err| !is_not_found(err)) {
+        let preferred = read_in(&served.resource).await;
+        if preferred.as_ref().is_err_and(|err| !is_not_found(err)) {
             for other in &served.other_versions {
                 if let Ok(live) = read_in(other).await {
                     return Ok(live);
                 }
             }
         }
-        best
+        preferred
     }
 
     /// The state of an owner that the graph lacks, according to the server.
-    async fn judge(
+    async fn fetch_owner_state(
         &self,
         uid: &Uid,
-        object: &Object,
+        object: &TrackedObject,
         owner: &OwnerReference,
-    ) -> Result<Verdict, Error> {
+    ) -> Result<OwnerState, Error> {
         let group = split_api_version(&owner.api_version).0.to_owned();
-        let kind = Kind { group, kind: owner.kind.clone() };
+        let kind = GroupKind { group, kind: owner.kind.clone() };
         // Nobody can be asked about an owner that went together with its definition.
         let was_deleted = self.graph.lock().was_deleted(object, owner);
-        let served = match self.kinds.served(&kind) {
-            Err(_) if was_deleted => return Ok(Verdict::Gone),
+        let served = match self.kinds.served_resource(&kind) {
+            Err(_) if was_deleted => return Ok(OwnerState::Gone),
             served => served?,
         };
         if (served.namespaced && object.namespace.is_empty()) || !meta::is_path_segment(&owner.name)
@@ -144,46 +148,57 @@ impl Collector {
             // Such a reference cannot be resolved, so it is no reason to delete the
             // object.
             self.report_invalid_owner(object, owner);
-            return Ok(Verdict::Solid);
+            return Ok(OwnerState::Alive);
         }
         let doing = || format!("get owner {} {}", owner.kind, owner.name);
         let permit = (!self.kinds.is_listed(&kind)).then(|| self.slow_lookups.try_acquire());
         let _permit = permit.transpose().map_err(|_| Error::Unfinished(doing()))?;
-        let live = self.read(&served, &object.namespace, &owner.name).await;
+        let live = self.read_in_any_version(&served, &object.namespace, &owner.name).await;
         if live.as_ref().is_err_and(is_not_found) {
             self.kinds.discover_again();
         }
         let live = live.doing(doing)?;
         Ok(match live {
-            Some(Live { meta: live, .. }) if meta::uid(&live) == owner.uid => {
-                let waits = meta::is_deleting(&live) && meta::has_finalizer(&live, FOREGROUND);
+            Some(LiveObject { meta: live, .. }) if meta::uid(&live) == owner.uid => {
+                let waits_for_dependents =
+                    meta::is_deleting(&live) && meta::has_finalizer(&live, FOREGROUND);
                 // No event tells of its deletion unless it reaches the graph.
-                self.queue.add_after(Arc::clone(uid), RECHECK);
-                if waits { Verdict::Awaiting } else { Verdict::Solid }
+                self.queue.add_after(Arc::clone(uid), OWNER_RECHECK_INTERVAL);
+                if waits_for_dependents {
+                    OwnerState::AwaitingDependents
+                } else {
+                    OwnerState::Alive
+                }
             }
             _ => {
-                let elsewhere = self
+                let is_in_other_namespace = self
                     .graph
                     .lock()
                     .get(&owner.uid)
                     .is_some_and(|known| !known.namespace.is_empty());
-                if elsewhere {
+                if is_in_other_namespace {
                     self.report_invalid_owner(object, owner);
                 }
-                Verdict::Gone
+                OwnerState::Gone
             }
         })
     }
 
-    fn report_invalid_owner(&self, object: &Object, owner: &OwnerReference) {
+    fn report_invalid_owner(&self, object: &TrackedObject, owner: &OwnerReference) {
         let message = format!(
             "ownerRef [{}/{}, name: {}, uid: {}] does not exist in namespace {:?}",
             owner.api_version, owner.kind, owner.name, owner.uid, object.namespace
         );
-        self.warn(object, None, "OwnerRefInvalidNamespace", message);
+        self.record_warning(object, None, "OwnerRefInvalidNamespace", message);
     }
 
-    fn warn(&self, object: &Object, uid: Option<&str>, reason: &'static str, message: String) {
+    fn record_warning(
+        &self,
+        object: &TrackedObject,
+        uid: Option<&str>,
+        reason: &'static str,
+        message: String,
+    ) {
         let regarding = k8s_openapi::api::core::v1::ObjectReference {
             kind: Some(object.kind.kind.clone()),
             namespace: Some(object.namespace.clone()).filter(|namespace| !namespace.is_empty()),
@@ -195,9 +210,13 @@ impl Collector {
     }
 
     /// The object as the server has it now, `None` when it is gone or another.
-    async fn live(&self, uid: &str, object: &Object) -> Result<Option<Live>, Error> {
-        let served = self.kinds.served(&object.kind)?;
-        let live = self.read(&served, &object.namespace, &object.name).await;
+    async fn fetch_live_object(
+        &self,
+        uid: &str,
+        object: &TrackedObject,
+    ) -> Result<Option<LiveObject>, Error> {
+        let served = self.kinds.served_resource(&object.kind)?;
+        let live = self.read_in_any_version(&served, &object.namespace, &object.name).await;
         let live = live.doing(|| format!("get {} {}", object.kind.kind, object.name))?;
         Ok(live.filter(|live| meta::uid(&live.meta) == uid))
     }
@@ -205,37 +224,37 @@ impl Collector {
     async fn remove_finalizer(
         &self,
         uid: &str,
-        object: &Object,
+        object: &TrackedObject,
         finalizer: &str,
     ) -> Result<(), Error> {
-        let Some(mut live) = self.live(uid, object).await? else { return Ok(()) };
+        let Some(mut live) = self.fetch_live_object(uid, object).await? else { return Ok(()) };
         let mut finalizers = live.meta.finalizers.take().unwrap_or_default();
-        finalizers.retain(|known| known != finalizer);
-        self.patch(object, &live, json!({ "finalizers": finalizers })).await
+        finalizers.retain(|name| name != finalizer);
+        self.patch_metadata(object, &live, json!({ "finalizers": finalizers })).await
     }
 
     /// Changes the owner references of an object.
     async fn edit_owners(
         &self,
         uid: &str,
-        object: &Object,
+        object: &TrackedObject,
         edit: impl FnOnce(&mut Vec<OwnerReference>),
     ) -> Result<(), Error> {
-        let Some(mut live) = self.live(uid, object).await? else { return Ok(()) };
+        let Some(mut live) = self.fetch_live_object(uid, object).await? else { return Ok(()) };
         let mut owners = live.meta.owner_references.take().unwrap_or_default();
         let before = owners.clone();
         edit(&mut owners);
         if owners == before {
             return Ok(());
         }
-        self.patch(object, &live, json!({ "ownerReferences": owners })).await
+        self.patch_metadata(object, &live, json!({ "ownerReferences": owners })).await
     }
 
     /// Patches metadata of exactly the object that was read.
-    async fn patch(
+    async fn patch_metadata(
         &self,
-        object: &Object,
-        live: &Live,
+        object: &TrackedObject,
+        live: &LiveObject,
         mut change: serde_json::Value,
     ) -> Result<(), Error> {
         change.put(&["uid"], json!(live.meta.uid));
@@ -243,33 +262,38 @@ impl Collector {
         let patch = json!({ "metadata": change });
         let patched =
             live.api.patch(&object.name, &PatchParams::default(), &Patch::Merge(&patch)).await;
-        unless_absent(&object.name, patched)
+        ignore_missing_object(&object.name, patched)
             .map(drop)
             .doing(|| format!("patch {} {}", object.kind.kind, object.name))
     }
 
-    async fn delete(&self, uid: &str, object: &Object, policy: Policy) -> Result<(), Error> {
-        let Some(live) = self.live(uid, object).await? else { return Ok(()) };
+    async fn delete_object(
+        &self,
+        uid: &str,
+        object: &TrackedObject,
+        policy: PropagationPolicy,
+    ) -> Result<(), Error> {
+        let Some(live) = self.fetch_live_object(uid, object).await? else { return Ok(()) };
         // Another client may just have changed its owners, or deleted it with another policy.
-        if Object::of(&object.kind, &live.meta) != *object {
+        if TrackedObject::from_metadata(&object.kind, &live.meta) != *object {
             return Err(Error::Unfinished(format!("{} has changed", object.name)));
         }
         let params = match policy {
-            Policy::Orphan => DeleteParams::orphan(),
-            Policy::Foreground => DeleteParams::foreground(),
-            Policy::Background => DeleteParams::background(),
+            PropagationPolicy::Orphan => DeleteParams::orphan(),
+            PropagationPolicy::Foreground => DeleteParams::foreground(),
+            PropagationPolicy::Background => DeleteParams::background(),
         };
-        let exact = params.clone().preconditions(meta::unchanged(&live.meta));
+        let exact = params.clone().preconditions(meta::unchanged_preconditions(&live.meta));
         let mut deleted = live.api.delete(&object.name, &exact).await;
         // An object that is written all the time would win every race.
         if deleted.as_ref().is_err_and(is_conflict)
-            && let Some(live) = self.live(uid, object).await?
-            && Object::of(&object.kind, &live.meta) == *object
+            && let Some(live) = self.fetch_live_object(uid, object).await?
+            && TrackedObject::from_metadata(&object.kind, &live.meta) == *object
         {
-            let params = params.preconditions(meta::identity(&live.meta));
+            let params = params.preconditions(meta::same_uid_preconditions(&live.meta));
             deleted = live.api.delete(&object.name, &params).await;
         }
-        unless_absent(&object.name, deleted)
+        ignore_missing_object(&object.name, deleted)
             .doing(|| format!("delete {} {}", object.kind.kind, object.name))?;
         debug!(kind = object.kind.kind, name = object.name, ?policy, "collected");
         Ok(())
@@ -277,31 +301,45 @@ impl Collector {
 
     /// Whether a list of the owner's namespace alone works, and has no dependent. A broken kind
     /// must not hold up the whole cluster: Jobs are deleted with `Orphan` by default.
-    async fn owns_none(&self, uid: &str, namespace: &str, served: &Served) -> bool {
+    async fn has_no_dependents_in_namespace(
+        &self,
+        uid: &str,
+        namespace: &str,
+        served: &ServedResource,
+    ) -> bool {
         let permit = self.slow_lookups.try_acquire();
-        let (Ok(_permit), false) = (permit, namespace.is_empty()) else { return false };
+        let Ok(_permit) = permit else { return false };
+        if namespace.is_empty() {
+            return false;
+        }
         let client = self.context.client.clone();
-        let api = Api::<Metadata>::namespaced_with(client, namespace, &served.resource);
-        let Ok(all) = api.list(&Default::default()).await else { return false };
-        all.into_iter()
-            .flat_map(|it| it.metadata.owner_references)
+        let api = Api::<AnyObjectMetadata>::namespaced_with(client, namespace, &served.resource);
+        let Ok(objects) = api.list(&Default::default()).await else { return false };
+        objects
+            .into_iter()
+            .flat_map(|object| object.metadata.owner_references)
             .flatten()
-            .all(|it| it.uid != uid)
+            .all(|owner| owner.uid != uid)
     }
 
-    async fn apply(&self, uid: &str, object: &Object, action: Action) -> Result<(), Error> {
+    async fn apply_action(
+        &self,
+        uid: &str,
+        object: &TrackedObject,
+        action: GcAction,
+    ) -> Result<(), Error> {
         match action {
-            Action::Nothing => Ok(()),
-            Action::LookAt(dependents) => {
+            GcAction::Nothing => Ok(()),
+            GcAction::QueueDependents(dependents) => {
                 dependents.into_iter().for_each(|uid| self.queue.add(uid));
                 Ok(())
             }
-            Action::Release(dependents) => {
+            GcAction::Release(dependents) => {
                 self.remove_finalizer(uid, object, FOREGROUND).await?;
                 dependents.into_iter().for_each(|uid| self.queue.add(uid));
                 Ok(())
             }
-            Action::Orphan(dependents) => {
+            GcAction::Orphan(dependents) => {
                 // One dependent that cannot be written must not hold up the others.
                 let mut outcome = Ok(());
                 for dependent in dependents {
@@ -314,8 +352,8 @@ impl Collector {
                 outcome?;
                 self.graph.lock().note_orphaning(uid);
                 // Unseen dependents would keep their reference, and be collected after a restart.
-                for served in self.kinds.unlisted(&object.namespace) {
-                    if self.owns_none(uid, &object.namespace, &served).await {
+                for served in self.kinds.unlisted_kinds(&object.namespace) {
+                    if self.has_no_dependents_in_namespace(uid, &object.namespace, &served).await {
                         continue;
                     }
                     let kind = served.resource.kind;
@@ -324,18 +362,18 @@ impl Collector {
                         "{kind}.{group} cannot be listed; repair its API, or remove the finalizer \
                          {ORPHAN} if this object owns none"
                     );
-                    self.warn(object, Some(uid), "OrphaningDelayed", why.clone());
+                    self.record_warning(object, Some(uid), "OrphaningDelayed", why.clone());
                     return Err(Error::Unfinished(why));
                 }
                 self.remove_finalizer(uid, object, ORPHAN).await
             }
-            Action::Disown(useless) => {
+            GcAction::RemoveOwners(owners_to_remove) => {
                 self.edit_owners(uid, object, |owners| {
-                    owners.retain(|owner| !useless.contains(&owner.uid))
+                    owners.retain(|owner| !owners_to_remove.contains(&owner.uid))
                 })
                 .await
             }
-            Action::Delete { policy, unblock } => {
+            GcAction::Delete { policy, unblock } => {
                 if unblock {
                     let unblock = |owners: &mut Vec<OwnerReference>| {
                         owners
@@ -348,36 +386,36 @@ impl Collector {
                         return Ok(());
                     }
                 }
-                self.delete(uid, object, policy).await
+                self.delete_object(uid, object, policy).await
             }
         }
     }
 
     /// Finds the state of an object's owners, and the action that follows from it.
-    async fn decide(&self, uid: &Uid, object: &Object) -> Result<Action, Error> {
-        let mut verdicts = Vec::with_capacity(object.owners.len());
+    async fn decide_action(&self, uid: &Uid, object: &TrackedObject) -> Result<GcAction, Error> {
+        let mut owner_states = Vec::with_capacity(object.owners.len());
         if object.deleting {
             // It may have dependents of a new kind.
-            self.kinds.listed().await;
+            self.kinds.wait_until_listed().await;
         } else {
             for owner in &object.owners {
-                let known = self.graph.lock().verdict(object, owner);
-                verdicts.push(match known {
-                    Some(verdict) => verdict,
-                    None => self.judge(uid, object, owner).await?,
+                let state_in_graph = self.graph.lock().owner_state(object, owner);
+                owner_states.push(match state_in_graph {
+                    Some(state) => state,
+                    None => self.fetch_owner_state(uid, object, owner).await?,
                 });
             }
         }
-        Ok(self.graph.lock().plan(uid, object, &verdicts))
+        Ok(self.graph.lock().plan_action(uid, object, &owner_states))
     }
 
     /// Collects dependents while their owner has the foreground finalizer. Without it, an
     /// owner that another finalizer holds keeps them.
-    async fn collect_first(&self, dependents: &[Uid]) {
+    async fn collect_dependents_first(&self, dependents: &[Uid]) {
         for uid in dependents {
             let Some(object) = self.graph.lock().get(uid).cloned() else { continue };
-            if let Ok(action) = self.decide(uid, &object).await
-                && let Err(error) = self.apply(uid, &object, action).await
+            if let Ok(action) = self.decide_action(uid, &object).await
+                && let Err(error) = self.apply_action(uid, &object, action).await
             {
                 debug!(%error, name = object.name, "will be collected after its owner");
             }
@@ -385,18 +423,22 @@ impl Collector {
     }
 }
 
-impl Controller for Collector {
+impl Controller for GarbageCollector {
     type Key = Uid;
     const NAME: &'static str = "garbage-collector";
 
     async fn pass(&self, uid: &Uid) -> Result<Next, Error> {
         let Some(object) = self.graph.lock().get(uid).cloned() else { return Ok(Next::OnChange) };
-        let action = self.decide(uid, &object).await?;
-        if let Action::Release(dependents) = &action {
+        let action = self.decide_action(uid, &object).await?;
+        if let GcAction::Release(dependents) = &action {
             // The rest is collected when the owner is gone.
-            let _ = tokio::time::timeout(HEAD_START, self.collect_first(dependents)).await;
+            let _ = tokio::time::timeout(
+                NON_BLOCKING_DEPENDENTS_TIMEOUT,
+                self.collect_dependents_first(dependents),
+            )
+            .await;
         }
-        self.apply(uid, &object, action).await?;
+        self.apply_action(uid, &object, action).await?;
         Ok(Next::OnChange)
     }
 }

@@ -28,11 +28,11 @@ pub(crate) const ROOT_CA: &str = "kube-root-ca.crt";
 const CA_KEY: &str = "ca.crt";
 
 /// The controller of every namespace's default objects.
-pub(crate) struct NamespaceDefaults {
+pub(crate) struct NamespaceDefaultsController {
     context: Context,
 }
 
-impl NamespaceDefaults {
+impl NamespaceDefaultsController {
     /// The controller and the queue of namespace names that the caches feed.
     pub(crate) fn new(context: &Context) -> (Arc<Self>, Queue<String>) {
         let queue = Queue::new();
@@ -55,11 +55,11 @@ impl NamespaceDefaults {
             return Ok(());
         }
         let account = ServiceAccount {
-            metadata: named(namespace, DEFAULT_ACCOUNT),
+            metadata: metadata_with_name(namespace, DEFAULT_ACCOUNT),
             ..ServiceAccount::default()
         };
         let api = self.context.api_in::<ServiceAccount>(namespace);
-        created(api.create(&PostParams::default(), &account).await, || {
+        ignore_harmless_create_errors(api.create(&PostParams::default(), &account).await, || {
             format!("create service account {namespace}/{DEFAULT_ACCOUNT}")
         })
     }
@@ -75,13 +75,14 @@ impl NamespaceDefaults {
             None => {
                 let data = [(CA_KEY.to_owned(), desired.clone())].into();
                 let map = ConfigMap {
-                    metadata: named(namespace, ROOT_CA),
+                    metadata: metadata_with_name(namespace, ROOT_CA),
                     data: Some(data),
                     ..ConfigMap::default()
                 };
-                created(api.create(&PostParams::default(), &map).await, || {
-                    format!("create config map {namespace}/{ROOT_CA}")
-                })
+                ignore_harmless_create_errors(
+                    api.create(&PostParams::default(), &map).await,
+                    || format!("create config map {namespace}/{ROOT_CA}"),
+                )
             }
             Some(observed)
                 if observed.data.as_ref().and_then(|data| data.get(CA_KEY)) == Some(desired) =>
@@ -98,7 +99,7 @@ impl NamespaceDefaults {
     }
 }
 
-impl Controller for NamespaceDefaults {
+impl Controller for NamespaceDefaultsController {
     type Key = String;
     const NAME: &'static str = "namespace-defaults";
 
@@ -113,7 +114,7 @@ impl Controller for NamespaceDefaults {
     }
 }
 
-fn named(namespace: &str, name: &str) -> ObjectMeta {
+fn metadata_with_name(namespace: &str, name: &str) -> ObjectMeta {
     ObjectMeta {
         namespace: Some(namespace.to_owned()),
         name: Some(name.to_owned()),
@@ -122,7 +123,10 @@ fn named(namespace: &str, name: &str) -> ObjectMeta {
 }
 
 /// Ignores that the object exists already or that its namespace is being deleted.
-fn created<T>(result: Result<T, kube::Error>, what: impl FnOnce() -> String) -> Result<(), Error> {
+fn ignore_harmless_create_errors<T>(
+    result: Result<T, kube::Error>,
+    what: impl FnOnce() -> String,
+) -> Result<(), Error> {
     match result {
         Ok(_) => Ok(()),
         Err(err)

@@ -28,11 +28,11 @@ use kube::{Api, Client};
 use skiff_api::conditions;
 use tracing::warn;
 
-pub(crate) use self::defaults::NamespaceDefaults;
+pub(crate) use self::defaults::NamespaceDefaultsController;
 use crate::framework::cache::Cache;
 use crate::framework::context::Context;
 use crate::framework::countdown::Countdowns;
-use crate::framework::discovery::{Served, discover};
+use crate::framework::discovery::{ServedResource, discover_resources};
 use crate::framework::error::{Doing, Error, chain, ignore_not_found};
 use crate::framework::meta::{self, Key};
 use crate::framework::queue::Queue;
@@ -44,12 +44,12 @@ const FINALIZER: &str = "kubernetes";
 /// Time for which an otherwise empty namespace waits for an aggregated API server.
 const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(40);
 
-pub(crate) struct Namespaces {
+pub(crate) struct NamespaceController {
     context: Context,
     countdowns: Countdowns<String>,
 }
 
-impl Namespaces {
+impl NamespaceController {
     /// The controller and the queue of namespace names that the caches feed.
     pub(crate) fn new(context: &Context) -> (Arc<Self>, Queue<String>) {
         let queue = Queue::new();
@@ -67,34 +67,39 @@ impl Namespaces {
     }
 
     /// Deletes the namespace's content and returns the rest.
-    async fn delete_content(&self, namespace: &str) -> Left {
+    async fn delete_content(&self, namespace: &str) -> RemainingContent {
         let client = &self.context.client;
-        let mut left = Left::default();
-        let discovered = match discover(client).await {
+        let mut remaining = RemainingContent::default();
+        let discovered = match discover_resources(client).await {
             Ok(discovered) => discovered,
             Err(err) => {
-                left.discovery_failure = Some(chain(&err));
-                return left;
+                remaining.discovery_failure = Some(chain(&err));
+                return remaining;
             }
         };
-        left.unavailable = discovered.unavailable;
+        remaining.unavailable = discovered.unavailable_groups;
         let served = discovered.served.into_iter().filter(|served| served.namespaced);
-        let (pods, others): (Vec<_>, Vec<_>) = served.partition(|served| served.is("", "pods"));
+        let (pods, others): (Vec<_>, Vec<_>) =
+            served.partition(|served| served.has_group_and_plural("", "pods"));
         for served in &pods {
-            left.delete(client, namespace, served).await;
+            remaining.delete_resource(client, namespace, served).await;
         }
-        if !left.has_content() {
+        if !remaining.has_content() {
             for served in &others {
-                left.delete(client, namespace, served).await;
+                remaining.delete_resource(client, namespace, served).await;
             }
         }
-        left
+        remaining
     }
 
     /// Returns whether they have changed.
-    async fn write_conditions(&self, namespace: &Namespace, left: &Left) -> Result<bool, Error> {
+    async fn write_conditions(
+        &self,
+        namespace: &Namespace,
+        remaining: &RemainingContent,
+    ) -> Result<bool, Error> {
         let mut status = namespace.status.clone().unwrap_or_default();
-        let conditions = plan_conditions(&status, left, meta::now());
+        let conditions = plan_conditions(&status, remaining, meta::now());
         if status.conditions.as_ref() == Some(&conditions) {
             return Ok(false);
         }
@@ -108,7 +113,7 @@ impl Namespaces {
     }
 
     /// Removes our finalizer, after which the server deletes the namespace.
-    async fn finalize(&self, namespace: &Namespace) -> Result<(), Error> {
+    async fn remove_finalizer(&self, namespace: &Namespace) -> Result<(), Error> {
         let name = meta::name(&namespace.metadata);
         let mut update = namespace.clone();
         if let Some(finalizers) = update.spec.as_mut().and_then(|spec| spec.finalizers.as_mut()) {
@@ -121,7 +126,7 @@ impl Namespaces {
     }
 }
 
-impl Controller for Namespaces {
+impl Controller for NamespaceController {
     type Key = String;
     const NAME: &'static str = "namespace";
 
@@ -133,32 +138,34 @@ impl Controller for Namespaces {
             self.countdowns.forget(name);
             return Ok(Next::OnChange);
         };
-        let left = self.delete_content(name).await;
-        if left.has_content() {
-            self.write_conditions(&namespace, &left).await?;
+        let remaining = self.delete_content(name).await;
+        if remaining.has_content() {
+            self.write_conditions(&namespace, &remaining).await?;
             return Err(Error::Unfinished(format!(
                 "namespace {name} still has {}",
-                left.summary()
+                remaining.describe_for_error()
             )));
         }
-        if !left.unavailable.is_empty() {
+        if !remaining.unavailable.is_empty() {
             let uid = meta::uid(&namespace.metadata);
-            if let Some(wait) = self.countdowns.step(name, uid, &[("discovery", DISCOVERY_TIMEOUT)])
+            if let Some(wait) =
+                self.countdowns.advance(name, uid, &[("discovery", DISCOVERY_TIMEOUT)])
             {
-                self.write_conditions(&namespace, &left).await?;
+                self.write_conditions(&namespace, &remaining).await?;
                 return Ok(Next::After(wait));
             }
-            let groups = &left.unavailable;
+            let groups = &remaining.unavailable;
             warn!(name, ?groups, "aggregated API servers may keep objects of a deleted namespace");
         }
         // If other finalizers keep the namespace, its conditions must not blame the content.
         let in_spec = namespace.spec.iter().flat_map(|spec| &spec.finalizers);
-        let stays = in_spec.chain(&namespace.metadata.finalizers).flatten().count() > 1;
-        if stays && self.write_conditions(&namespace, &left).await? {
+        let has_other_finalizers =
+            in_spec.chain(&namespace.metadata.finalizers).flatten().count() > 1;
+        if has_other_finalizers && self.write_conditions(&namespace, &remaining).await? {
             // The event of this write queues the next pass.
             return Ok(Next::OnChange);
         }
-        self.finalize(&namespace).await?;
+        self.remove_finalizer(&namespace).await?;
         self.countdowns.forget(name);
         Ok(Next::OnChange)
     }
@@ -171,7 +178,7 @@ fn awaits_cleanup(namespace: &Namespace) -> bool {
 
 /// The rest of a namespace's content.
 #[derive(Debug, Default, PartialEq)]
-struct Left {
+struct RemainingContent {
     discovery_failure: Option<String>,
     /// Groups whose aggregated API server does not answer.
     unavailable: Vec<String>,
@@ -182,31 +189,37 @@ struct Left {
     finalizers: BTreeMap<String, usize>,
 }
 
-impl Left {
+impl RemainingContent {
     /// Deletes all objects of one resource and counts the rest.
-    async fn delete(&mut self, client: &Client, namespace: &str, served: &Served) {
+    async fn delete_resource(&mut self, client: &Client, namespace: &str, served: &ServedResource) {
         let resource = &served.resource;
-        let Err(err) = self.try_delete(client, namespace, served, resource).await else { return };
+        let Err(err) = self.delete_in_version(client, namespace, served, resource).await else {
+            return;
+        };
         // The stored version needs no conversion webhook, whose pods may be gone already.
         for other in &served.other_versions {
-            if self.try_delete(client, namespace, served, other).await.is_ok() {
+            if self.delete_in_version(client, namespace, served, other).await.is_ok() {
                 return;
             }
         }
-        self.deletion_failures.push(format!("{}: {}", qualified(resource), chain(&err)));
+        self.deletion_failures.push(format!(
+            "{}: {}",
+            qualified_resource_name(resource),
+            chain(&err)
+        ));
     }
 
-    async fn try_delete(
+    async fn delete_in_version(
         &mut self,
         client: &Client,
         namespace: &str,
-        served: &Served,
+        served: &ServedResource,
         resource: &ApiResource,
     ) -> Result<(), kube::Error> {
         let api: Api<PartialObjectMeta<DynamicObject>> =
             Api::namespaced_with(client.clone(), namespace, resource);
-        let all = ListParams::default();
-        let is_empty = match api.list(&all).await {
+        let list_params = ListParams::default();
+        let is_empty = match api.list(&list_params).await {
             // An aggregated API server may announce a verb that it lacks.
             Err(kube::Error::Api(status)) if status.code == 405 => true,
             listed => listed?.items.is_empty(),
@@ -217,17 +230,17 @@ impl Left {
         let dynamic: Api<DynamicObject> = Api::namespaced_with(client.clone(), namespace, resource);
         let params = DeleteParams::background();
         let deleted = served.deletes_collections
-            && match dynamic.delete_collection(&params, &all).await {
+            && match dynamic.delete_collection(&params, &list_params).await {
                 Err(kube::Error::Api(status)) if matches!(status.code, 404 | 405) => false,
                 deleted => deleted.map(|_| true)?,
             };
         if !deleted {
-            for object in api.list(&all).await?.items {
+            for object in api.list(&list_params).await?.items {
                 ignore_not_found(dynamic.delete(meta::name(&object.metadata), &params).await)?;
             }
         }
-        for object in api.list(&all).await?.items {
-            *self.resources.entry(qualified(resource)).or_default() += 1;
+        for object in api.list(&list_params).await?.items {
+            *self.resources.entry(qualified_resource_name(resource)).or_default() += 1;
             for finalizer in object.metadata.finalizers.into_iter().flatten() {
                 *self.finalizers.entry(finalizer).or_default() += 1;
             }
@@ -242,59 +255,62 @@ impl Left {
             || !self.resources.is_empty()
     }
 
-    fn summary(&self) -> String {
+    fn describe_for_error(&self) -> String {
         if let Some(failure) = &self.discovery_failure {
             return format!("content that could not be discovered: {failure}");
         }
         if let Some(failure) = self.deletion_failures.first() {
             return format!("content that could not be deleted: {failure}");
         }
-        self.remaining()
+        self.describe_resources()
     }
 
     /// `pods. has 2 resource instances`, for each resource.
-    fn remaining(&self) -> String {
+    fn describe_resources(&self) -> String {
         let counted = |(resource, count)| format!("{resource} has {count} resource instances");
         self.resources.iter().map(counted).collect::<Vec<_>>().join(", ")
     }
 
     /// `example.com/hold in 1 resource instances`, for each finalizer.
-    fn held(&self) -> String {
+    fn describe_finalizers(&self) -> String {
         let counted = |(name, count)| format!("{name} in {count} resource instances");
         self.finalizers.iter().map(counted).collect::<Vec<_>>().join(", ")
     }
 }
 
 /// Name of a resource in the conditions: `pods.`, `deployments.apps`.
-fn qualified(resource: &ApiResource) -> String {
+fn qualified_resource_name(resource: &ApiResource) -> String {
     format!("{}.{}", resource.plural, resource.group)
 }
 
 /// The conditions that show a user why the namespace still exists.
 fn plan_conditions(
-    known: &NamespaceStatus,
-    left: &Left,
+    observed: &NamespaceStatus,
+    content: &RemainingContent,
     now: jiff::Timestamp,
 ) -> Vec<NamespaceCondition> {
-    let unavailable = (!left.unavailable.is_empty()).then(|| {
-        format!("The API servers of these groups do not answer: {}", left.unavailable.join(", "))
+    let unavailable = (!content.unavailable.is_empty()).then(|| {
+        format!("The API servers of these groups do not answer: {}", content.unavailable.join(", "))
     });
-    let refused = (!left.deletion_failures.is_empty()).then(|| {
-        let count = left.deletion_failures.len();
-        let failures = left.deletion_failures.join(", ");
+    let refused = (!content.deletion_failures.is_empty()).then(|| {
+        let count = content.deletion_failures.len();
+        let failures = content.deletion_failures.join(", ");
         format!("Failed to delete all resource types, {count} remaining: {failures}")
     });
-    let remaining = (!left.resources.is_empty())
-        .then(|| format!("Some resources are remaining: {}", left.remaining()));
-    let held = (!left.finalizers.is_empty()).then(|| {
-        format!("Some content in the namespace has finalizers remaining: {}", left.held())
+    let remaining = (!content.resources.is_empty())
+        .then(|| format!("Some resources are remaining: {}", content.describe_resources()));
+    let finalizers_remaining = (!content.finalizers.is_empty()).then(|| {
+        format!(
+            "Some content in the namespace has finalizers remaining: {}",
+            content.describe_finalizers()
+        )
     });
     // Type; problem, if there is one, and its reason; reason and message without a
     // problem.
     let desired = [
         (
             "NamespaceDeletionDiscoveryFailure",
-            (left.discovery_failure.clone().or(unavailable), "DiscoveryFailed"),
+            (content.discovery_failure.clone().or(unavailable), "DiscoveryFailed"),
             ("ResourcesDiscovered", "All resources successfully discovered"),
         ),
         (
@@ -314,15 +330,15 @@ fn plan_conditions(
         ),
         (
             "NamespaceFinalizersRemaining",
-            (held, "SomeFinalizersRemain"),
+            (finalizers_remaining, "SomeFinalizersRemain"),
             ("ContentHasNoFinalizers", "All content-preserving finalizers finished"),
         ),
     ];
-    let mut all = known.conditions.clone().unwrap_or_default();
-    for (type_, (problem, why), (fine, all_is_well)) in desired {
+    let mut all_conditions = observed.conditions.clone().unwrap_or_default();
+    for (type_, (problem, problem_reason), (ok_reason, ok_message)) in desired {
         let (status, reason, message) = match problem {
-            Some(problem) => ("True", why, problem),
-            None => ("False", fine, all_is_well.to_owned()),
+            Some(problem) => ("True", problem_reason, problem),
+            None => ("False", ok_reason, ok_message.to_owned()),
         };
         let condition = NamespaceCondition {
             type_: type_.to_owned(),
@@ -331,9 +347,9 @@ fn plan_conditions(
             message: Some(message),
             last_transition_time: Some(meta::time(now)),
         };
-        conditions::set(&mut all, condition);
+        conditions::set(&mut all_conditions, condition);
     }
-    all
+    all_conditions
 }
 
 #[cfg(test)]
@@ -342,13 +358,13 @@ mod tests {
 
     #[test]
     fn conditions_name_remaining_resources_and_finalizers() {
-        let left = Left {
+        let remaining = RemainingContent {
             resources: [("pods.".to_owned(), 2)].into(),
             finalizers: [("example.com/hold".to_owned(), 1)].into(),
-            ..Left::default()
+            ..RemainingContent::default()
         };
         let at = |second| jiff::Timestamp::from_second(second).unwrap();
-        let conditions = plan_conditions(&NamespaceStatus::default(), &left, at(5));
+        let conditions = plan_conditions(&NamespaceStatus::default(), &remaining, at(5));
         let seen: Vec<(&str, &str, &str)> = conditions
             .iter()
             .filter(|condition| condition.status == "True")
@@ -373,7 +389,11 @@ mod tests {
             ),
         ];
         assert_eq!(seen, expected);
-        let known = NamespaceStatus { conditions: Some(conditions.clone()), phase: None };
-        assert_eq!(plan_conditions(&known, &left, at(9)), conditions, "nothing is written twice");
+        let observed = NamespaceStatus { conditions: Some(conditions.clone()), phase: None };
+        assert_eq!(
+            plan_conditions(&observed, &remaining, at(9)),
+            conditions,
+            "nothing is written twice"
+        );
     }
 }

@@ -31,12 +31,12 @@ use crate::framework::runner::{Controller, Next};
 
 const COMPONENT: &str = "taint-eviction-controller";
 
-pub(crate) struct TaintEvictions {
+pub(crate) struct TaintEvictionController {
     context: Context,
     countdowns: Countdowns<Key>,
 }
 
-impl TaintEvictions {
+impl TaintEvictionController {
     /// The controller and the queue of pods that the caches feed.
     pub(crate) fn new(context: &Context) -> (Arc<Self>, Queue<Key>) {
         let queue = Queue::new();
@@ -45,30 +45,30 @@ impl TaintEvictions {
         queue.watches(&caches.nodes, move |old, new| {
             let Some(node) = new else { return Vec::new() };
             // The removal of the last such taint counts too: it ends the pods' time.
-            if old.map_or_else(Vec::new, |old| evicting(old)) == evicting(node) {
+            if old.map_or_else(Vec::new, |old| no_execute_taints(old)) == no_execute_taints(node) {
                 return Vec::new();
             }
-            let concerned = pods.indexed(&pods::on_node(meta::name(&node.metadata)));
-            concerned.iter().map(|pod| Key::of(&pod.metadata)).collect()
+            let pods_on_node = pods.by_index_term(&pods::node_term(meta::name(&node.metadata)));
+            pods_on_node.iter().map(|pod| Key::of(&pod.metadata)).collect()
         });
         let nodes = caches.nodes.clone();
         queue.watches(&caches.pods, move |old, new| {
             let pod = new.or(old)?;
-            let moved = |old: &Arc<Pod>| {
+            let has_relevant_change = |old: &Arc<Pod>| {
                 old.metadata.uid != pod.metadata.uid
                     || pods::node_name(old) != pods::node_name(pod)
-                    || tolerations(old) != tolerations(pod)
+                    || pod_tolerations(old) != pod_tolerations(pod)
             };
-            if new.is_some() && !old.is_none_or(moved) {
+            if new.is_some() && !old.is_none_or(has_relevant_change) {
                 return None;
             }
             let node = nodes.get(&Key::new("", pods::node_name(pod)))?;
-            (!evicting(&node).is_empty()).then(|| Key::of(&pod.metadata))
+            (!no_execute_taints(&node).is_empty()).then(|| Key::of(&pod.metadata))
         });
         (Arc::new(Self { context: context.clone(), countdowns: Countdowns::new() }), queue)
     }
 
-    async fn evict(&self, key: &Key, pod: &Pod) -> Result<(), Error> {
+    async fn evict_pod(&self, key: &Key, pod: &Pod) -> Result<(), Error> {
         let api = self.context.api_in::<Pod>(&key.namespace);
         let condition = json!({
             "type": "DisruptionTarget",
@@ -85,12 +85,15 @@ impl TaintEvictions {
             return Ok(());
         }
         let message = format!("Marking for deletion Pod {key}");
-        self.context.record(COMPONENT, pod, Normal, "TaintManagerEviction", message);
-        self.context.delete(pod, meta::identity).await.doing(|| format!("evict pod {key}"))
+        self.context.record_event(COMPONENT, pod, Normal, "TaintManagerEviction", message);
+        self.context
+            .delete(pod, meta::same_uid_preconditions)
+            .await
+            .doing(|| format!("evict pod {key}"))
     }
 }
 
-impl Controller for TaintEvictions {
+impl Controller for TaintEvictionController {
     type Key = Key;
     const NAME: &'static str = "taint-eviction";
 
@@ -99,16 +102,18 @@ impl Controller for TaintEvictions {
         let node = pod
             .as_ref()
             .and_then(|pod| self.context.caches.nodes.get(&Key::new("", pods::node_name(pod))));
-        let taints = node.as_deref().map_or_else(Vec::new, evicting);
-        let limits = plan_limits(&taints, pod.as_deref().map_or(&[], tolerations));
+        let taints = node.as_deref().map_or_else(Vec::new, no_execute_taints);
+        let limits =
+            plan_toleration_time_limits(&taints, pod.as_deref().map_or(&[], pod_tolerations));
         if let Some((pod, node)) = pod.zip(node.as_ref()).filter(|_| !limits.is_empty()) {
-            let unchanged = |object| self.context.watched.unchanged(object);
+            let unchanged = |object| self.context.watched.time_unchanged(object);
             let watched = unchanged(&pod.metadata).min(unchanged(&node.metadata));
             let uid = meta::uid(&pod.metadata);
-            if let Some(wait) = self.countdowns.step_from(watched, key, uid, &limits) {
+            if let Some(wait) = self.countdowns.advance_with_head_start(watched, key, uid, &limits)
+            {
                 return Ok(Next::After(wait));
             }
-            self.evict(key, &pod).await?;
+            self.evict_pod(key, &pod).await?;
         }
         self.countdowns.forget(key);
         Ok(Next::OnChange)
@@ -116,17 +121,20 @@ impl Controller for TaintEvictions {
 }
 
 /// The node's taints that evict pods.
-fn evicting(node: &Node) -> Vec<&Taint> {
+fn no_execute_taints(node: &Node) -> Vec<&Taint> {
     taints(node).iter().filter(|taint| taint.effect == "NoExecute").collect()
 }
 
-fn tolerations(pod: &Pod) -> &[Toleration] {
+fn pod_tolerations(pod: &Pod) -> &[Toleration] {
     pod.spec.as_ref().and_then(|spec| spec.tolerations.as_deref()).unwrap_or_default()
 }
 
 /// The taints that a pod does not tolerate for good, each with the time for which it may
 /// stay. The first toleration that matches a taint decides.
-fn plan_limits<'a>(taints: &[&'a Taint], tolerations: &[Toleration]) -> Vec<(&'a str, Duration)> {
+fn plan_toleration_time_limits<'a>(
+    taints: &[&'a Taint],
+    tolerations: &[Toleration],
+) -> Vec<(&'a str, Duration)> {
     let limit = |taint: &&'a Taint| {
         let first = tolerations.iter().find(|toleration| tolerates(toleration, taint));
         let seconds = first.map_or(Some(0), |toleration| toleration.toleration_seconds)?;
@@ -145,13 +153,13 @@ mod tests {
     use crate::testing;
 
     /// A taint that was added long ago.
-    fn taint(key: &str) -> Taint {
+    fn no_execute_taint(key: &str) -> Taint {
         let time_added = Some(meta::time(Timestamp::UNIX_EPOCH));
         Taint { key: key.into(), effect: "NoExecute".into(), value: None, time_added }
     }
 
     /// An empty key tolerates every taint.
-    fn exists(key: &str, seconds: Option<i64>) -> Toleration {
+    fn exists_toleration(key: &str, seconds: Option<i64>) -> Toleration {
         Toleration {
             key: (!key.is_empty()).then(|| key.into()),
             operator: Some("Exists".into()),
@@ -164,59 +172,70 @@ mod tests {
     #[test]
     fn the_first_matching_toleration_sets_the_limit() {
         let cases = [
-            ("not tolerated", vec![exists("b", None)], Some(0)),
-            ("for good", vec![exists("a", None)], None),
-            ("everything for good", vec![exists("", None)], None),
-            ("for a time", vec![exists("a", Some(30))], Some(30)),
-            ("for good, others for a time", vec![exists("a", None), exists("", Some(60))], None),
-            ("the other way round", vec![exists("", Some(60)), exists("a", None)], Some(60)),
-            ("the smallest", vec![exists("a", Some(i64::MIN))], Some(0)),
-            ("the largest", vec![exists("a", Some(i64::MAX))], Some(u64::MAX / 2)),
+            ("not tolerated", vec![exists_toleration("b", None)], Some(0)),
+            ("for good", vec![exists_toleration("a", None)], None),
+            ("everything for good", vec![exists_toleration("", None)], None),
+            ("for a time", vec![exists_toleration("a", Some(30))], Some(30)),
+            (
+                "for good, others for a time",
+                vec![exists_toleration("a", None), exists_toleration("", Some(60))],
+                None,
+            ),
+            (
+                "the other way round",
+                vec![exists_toleration("", Some(60)), exists_toleration("a", None)],
+                Some(60),
+            ),
+            ("the smallest", vec![exists_toleration("a", Some(i64::MIN))], Some(0)),
+            ("the largest", vec![exists_toleration("a", Some(i64::MAX))], Some(u64::MAX / 2)),
         ];
-        let taint = taint("a");
+        let taint = no_execute_taint("a");
         for (name, tolerations, seconds) in cases {
             let expected = Vec::from_iter(seconds.map(|limit| ("a", Duration::from_secs(limit))));
-            assert_eq!(plan_limits(&[&taint], &tolerations), expected, "{name}");
+            assert_eq!(plan_toleration_time_limits(&[&taint], &tolerations), expected, "{name}");
         }
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_toleration_counts_from_the_first_sight_of_its_taint() {
-        let (client, asked) = testing::server([200]);
+        let (client, requests) = testing::fake_server([200]);
         let context = testing::context(client);
-        let (controller, _queue) = TaintEvictions::new(&context);
+        let (controller, _queue) = TaintEvictionController::new(&context);
         let mut pod = testing::ready_pod("p", Timestamp::UNIX_EPOCH);
         pod.spec.as_mut().unwrap().tolerations =
-            Some(vec![exists("a", None), exists("", Some(20))]);
+            Some(vec![exists_toleration("a", None), exists_toleration("", Some(20))]);
         let key = Key::of(&pod.metadata);
         context.caches.pods.apply(pod);
 
-        context.caches.nodes.apply(testing::node(vec![taint("a")]));
-        assert_eq!(testing::settle(&*controller, &key).await, 0);
+        context.caches.nodes.apply(testing::node(vec![no_execute_taint("a")]));
+        assert_eq!(testing::run_passes_until_idle(&*controller, &key).await, 0);
         tokio::time::advance(Duration::from_secs(3600)).await;
-        assert!(asked.lock().is_empty());
+        assert!(requests.lock().is_empty());
 
-        context.caches.nodes.apply(testing::node(vec![taint("a"), taint(UNREACHABLE)]));
-        assert_eq!(testing::settle(&*controller, &key).await, 20);
-        assert_eq!(asked.lock()[1].0, "DELETE /api/v1/namespaces/default/pods/p");
+        context
+            .caches
+            .nodes
+            .apply(testing::node(vec![no_execute_taint("a"), no_execute_taint(UNREACHABLE)]));
+        assert_eq!(testing::run_passes_until_idle(&*controller, &key).await, 20);
+        assert_eq!(requests.lock()[1].0, "DELETE /api/v1/namespaces/default/pods/p");
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_new_leader_counts_the_time_that_it_has_watched() {
         for (pod_revision, node_revision, seconds) in [(1, 2, 5), (2, 1, 5), (1, 3, 20)] {
-            let mut context = testing::context(testing::server([200]).0);
+            let mut context = testing::context(testing::fake_server([200]).0);
             let age = |revision| Duration::from_secs([0, 900, 15, 0][revision as usize]);
             context.watched = crate::Watched::new(age);
-            let (controller, _queue) = TaintEvictions::new(&context);
+            let (controller, _queue) = TaintEvictionController::new(&context);
             let mut pod = testing::ready_pod("p", Timestamp::UNIX_EPOCH);
-            pod.spec.as_mut().unwrap().tolerations = Some(vec![exists("a", Some(20))]);
+            pod.spec.as_mut().unwrap().tolerations = Some(vec![exists_toleration("a", Some(20))]);
             pod.metadata.resource_version = Some(pod_revision.to_string());
-            let mut node = testing::node(vec![taint("a")]);
+            let mut node = testing::node(vec![no_execute_taint("a")]);
             node.metadata.resource_version = Some(node_revision.to_string());
             let key = Key::of(&pod.metadata);
             context.caches.pods.apply(pod);
             context.caches.nodes.apply(node);
-            assert_eq!(testing::settle(&*controller, &key).await, seconds);
+            assert_eq!(testing::run_passes_until_idle(&*controller, &key).await, seconds);
         }
     }
 }

@@ -32,86 +32,96 @@ use crate::framework::queue::Queue;
 use crate::framework::runner::{Controller, Next};
 
 /// Limit of the search for a free part; an IPv6 CIDR can have billions.
-const MOST_PARTS: usize = 1 << 16;
+const MAX_SUBNETS_SEARCHED: usize = 1 << 16;
 
 /// The node IPAM controller.
-pub(crate) struct NodeAddresses {
+pub(crate) struct NodeIpamController {
     context: Context,
     /// Assignments that the cache does not show yet, by the node's uid.
-    given: Mutex<HashMap<String, Given>>,
+    pending_assignments: Mutex<HashMap<String, CidrAssignment>>,
 }
 
 /// A CIDR that was chosen for a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Given {
+struct CidrAssignment {
     block: Cidrs,
     /// Whether the server has confirmed it.
     written: bool,
 }
 
-impl NodeAddresses {
+impl NodeIpamController {
     /// The controller and its queue, which has only one key.
     pub(crate) fn new(context: &Context) -> (Arc<Self>, Queue<()>) {
         let queue = Queue::new();
         let cluster = context.config.cluster_cidr;
         queue.watches(&context.caches.nodes, move |old, new| match new {
-            Some(node) => lacks_block(node, cluster).then_some(()),
+            Some(node) => lacks_pod_cidr(node, cluster).then_some(()),
             // Another node may wait for the CIDR that is free now.
             None => old.map(|_| ()),
         });
-        (Arc::new(Self { context: context.clone(), given: Mutex::default() }), queue)
+        (Arc::new(Self { context: context.clone(), pending_assignments: Mutex::default() }), queue)
     }
 
-    async fn give(&self, node: &Node, block: Cidrs) -> Result<(), Error> {
+    async fn assign_pod_cidrs(&self, node: &Node, block: Cidrs) -> Result<(), Error> {
         let name = meta::name(&node.metadata);
         let uid = meta::uid(&node.metadata);
-        self.given.lock().insert(uid.to_owned(), Given { block, written: false });
-        let all: Vec<_> = block.iter().map(|net| net.to_string()).collect();
+        self.pending_assignments
+            .lock()
+            .insert(uid.to_owned(), CidrAssignment { block, written: false });
+        let cidrs: Vec<_> = block.iter().map(|net| net.to_string()).collect();
         let patch = json!({
             "metadata": { "uid": uid },
-            "spec": { "podCIDR": block.primary().to_string(), "podCIDRs": all },
+            "spec": { "podCIDR": block.primary().to_string(), "podCIDRs": cidrs },
         });
         let api = self.context.api::<Node>();
         let patched = api.patch(name, &PatchParams::default(), &Patch::Merge(&patch)).await;
         if matches!(&patched, Err(kube::Error::Api(status)) if status.code == 422) {
             // Another writer was faster, so this CIDR would be refused for ever.
-            self.given.lock().remove(uid);
+            self.pending_assignments.lock().remove(uid);
         }
         ignore_not_found(patched).doing(|| format!("give {block} to node {name}"))?;
-        self.given.lock().insert(uid.to_owned(), Given { block, written: true });
+        self.pending_assignments
+            .lock()
+            .insert(uid.to_owned(), CidrAssignment { block, written: true });
         info!(node = name, %block, "pod addresses given");
         Ok(())
     }
 }
 
-impl Controller for NodeAddresses {
+impl Controller for NodeIpamController {
     type Key = ();
     const NAME: &'static str = "node-addresses";
 
     async fn pass(&self, (): &()) -> Result<Next, Error> {
         let nodes = self.context.caches.nodes.all();
-        let given = {
-            let mut given = self.given.lock();
-            given.retain(|uid, _| {
+        let pending = {
+            let mut pending = self.pending_assignments.lock();
+            pending.retain(|uid, _| {
                 nodes.iter().any(|node| {
                     meta::uid(&node.metadata) == uid
-                        && lacks_block(node, self.context.config.cluster_cidr)
+                        && lacks_pod_cidr(node, self.context.config.cluster_cidr)
                 })
             });
-            given.clone()
+            pending.clone()
         };
         let config = &self.context.config;
-        let plan = plan_blocks(config.cluster_cidr, config.node_cidr_mask, &nodes, &given);
+        let plan = plan_pod_cidrs(config.cluster_cidr, config.node_cidr_mask, &nodes, &pending);
         let mut outcome = Ok(Next::OnChange);
         for (node, block) in plan {
             let Some(block) = block else {
                 let name = meta::name(&node.metadata);
                 let message = format!("Node {name} status is now: CIDRNotAvailable");
-                self.context.record("cidrAllocator", &*node, Warning, "CIDRNotAvailable", message);
+                self.context.record_event(
+                    "cidrAllocator",
+                    &*node,
+                    Warning,
+                    "CIDRNotAvailable",
+                    message,
+                );
                 continue;
             };
             // A failed write must not hold up the other nodes.
-            if let Err(err) = self.give(&node, block).await {
+            if let Err(err) = self.assign_pod_cidrs(&node, block).await {
                 outcome = Err(err);
             }
         }
@@ -119,86 +129,92 @@ impl Controller for NodeAddresses {
     }
 }
 
-fn block_of(node: &Node) -> Option<Cidrs> {
+fn node_pod_cidrs(node: &Node) -> Option<Cidrs> {
     let spec = node.spec.as_ref()?;
-    let all = spec.pod_cidr.iter().chain(spec.pod_cidrs.iter().flatten());
-    Cidrs::first_of(all.filter_map(|cidr| cidr.parse().ok()))
+    let cidrs = spec.pod_cidr.iter().chain(spec.pod_cidrs.iter().flatten());
+    Cidrs::first_of(cidrs.filter_map(|cidr| cidr.parse().ok()))
 }
 
 /// Whether the node lacks a family. Hollow nodes bring all the addresses that they use.
-fn lacks_block(node: &Node, cluster: Cidrs) -> bool {
+fn lacks_pod_cidr(node: &Node, cluster: Cidrs) -> bool {
     let lacks = |block: Cidrs| cluster.families().any(|family| block.get(family).is_none());
-    block_of(node).is_none_or(|block| lacks(block) && !is_hollow(node))
+    node_pod_cidrs(node).is_none_or(|block| lacks(block) && !is_hollow(node))
 }
 
 /// The free parts of a cluster CIDR in order. An IPv6 part is a /64, or one of 256 if the
 /// CIDR is smaller than a /56.
-fn free_parts(cluster: IpNet, ipv4_prefix: u8, used: &[Cidrs]) -> impl Iterator<Item = IpNet> {
+fn free_subnets(cluster: IpNet, ipv4_prefix: u8, used: &[Cidrs]) -> impl Iterator<Item = IpNet> {
     let prefix = Family::of(cluster).pick(ipv4_prefix, (cluster.prefix_len() + 8).max(64));
     let mut used = Vec::from_iter(used.iter().flat_map(|block| block.iter()));
     used.sort_by_key(IpNet::network);
     let mut used = used.into_iter().peekable();
     // A prefix that is too short for the cluster CIDR yields no parts.
-    let parts = cluster.subnets(prefix).into_iter().flatten().take(MOST_PARTS);
+    let subnets = cluster.subnets(prefix).into_iter().flatten().take(MAX_SUBNETS_SEARCHED);
     // Both are in order, so each used CIDR is passed once.
-    parts.filter(move |part| {
-        while used.next_if(|used| used.broadcast() < part.network()).is_some() {}
-        used.peek().is_none_or(|used| used.network() > part.broadcast())
+    subnets.filter(move |subnet| {
+        while used.next_if(|used| used.broadcast() < subnet.network()).is_some() {}
+        used.peek().is_none_or(|used| used.network() > subnet.broadcast())
     })
 }
 
 /// The CIDRs that the node prefers, as far as they are free, the primary family first.
-fn free_preference(node: &Node, cluster: Cidrs, prefix: u8, used: &[Cidrs]) -> Option<Cidrs> {
+fn free_preferred_cidrs(node: &Node, cluster: Cidrs, prefix: u8, used: &[Cidrs]) -> Option<Cidrs> {
     let preferred: Cidrs = meta::annotation(&node.metadata, PREFERRED_POD_CIDRS)?.parse().ok()?;
     Cidrs::first_of(cluster.iter().map_while(|net| {
         let wanted = preferred.get(Family::of(net))?;
-        free_parts(net, prefix, used).find(|part| *part == wanted)
+        free_subnets(net, prefix, used).find(|subnet| *subnet == wanted)
     }))
 }
 
 /// A CIDR from `cluster` for each node without one, the lowest free first; `None`
 /// when none is left. Older nodes come first, and a node whose assignment was not
 /// confirmed gets the same again.
-fn plan_blocks(
+fn plan_pod_cidrs(
     cluster: Cidrs,
     prefix: u8,
     nodes: &[Arc<Node>],
-    given: &HashMap<String, Given>,
+    pending: &HashMap<String, CidrAssignment>,
 ) -> Vec<(Arc<Node>, Option<Cidrs>)> {
-    let mut used: Vec<Cidrs> = nodes.iter().filter_map(|node| block_of(node)).collect();
-    used.extend(given.values().map(|given| given.block));
-    let known = |node: &Node| given.get(meta::uid(&node.metadata)).copied();
-    let mut wanting: Vec<&Arc<Node>> = nodes
+    let mut used: Vec<Cidrs> = nodes.iter().filter_map(|node| node_pod_cidrs(node)).collect();
+    used.extend(pending.values().map(|assignment| assignment.block));
+    let pending_for = |node: &Node| pending.get(meta::uid(&node.metadata)).copied();
+    let mut nodes_without_cidr: Vec<&Arc<Node>> = nodes
         .iter()
-        .filter(|node| lacks_block(node, cluster) && !meta::is_deleting(&node.metadata))
-        .filter(|node| known(node).is_none_or(|given| !given.written))
+        .filter(|node| lacks_pod_cidr(node, cluster) && !meta::is_deleting(&node.metadata))
+        .filter(|node| pending_for(node).is_none_or(|assignment| !assignment.written))
         .collect();
-    wanting.sort_by_key(|node| node.metadata.creation_timestamp.clone());
+    nodes_without_cidr.sort_by_key(|node| node.metadata.creation_timestamp.clone());
     // Preferences come first, so that no new node takes the addresses of running pods.
     let mut preferred = HashMap::new();
-    for node in wanting.iter().filter(|node| known(node).is_none() && block_of(node).is_none()) {
-        if let Some(block) = free_preference(node, cluster, prefix, &used) {
+    for node in nodes_without_cidr
+        .iter()
+        .filter(|node| pending_for(node).is_none() && node_pod_cidrs(node).is_none())
+    {
+        if let Some(block) = free_preferred_cidrs(node, cluster, prefix, &used) {
             used.push(block);
             preferred.insert(meta::uid(&node.metadata).to_owned(), block);
         }
     }
     let mut free: Vec<_> =
-        cluster.iter().map(|net| (Family::of(net), free_parts(net, prefix, &used))).collect();
+        cluster.iter().map(|net| (Family::of(net), free_subnets(net, prefix, &used))).collect();
     // A node keeps the CIDR that it has, and gains the missing family.
-    let mut complete = |has: Option<Cidrs>| {
-        let mut all: Vec<_> = has.into_iter().flat_map(Cidrs::iter).collect();
-        for (family, parts) in &mut free {
-            if has.and_then(|has| has.get(*family)).is_none() {
-                all.push(parts.next()?);
+    let mut add_missing_families = |existing: Option<Cidrs>| {
+        let mut cidrs: Vec<_> = existing.into_iter().flat_map(Cidrs::iter).collect();
+        for (family, subnets) in &mut free {
+            if existing.and_then(|existing| existing.get(*family)).is_none() {
+                cidrs.push(subnets.next()?);
             }
         }
-        Cidrs::first_of(all)
+        Cidrs::first_of(cidrs)
     };
     let mut block = |node: &Arc<Node>| {
-        let has = block_of(node).or_else(|| preferred.get(meta::uid(&node.metadata)).copied());
-        known(node).map(|given| given.block).or_else(|| complete(has))
+        let existing =
+            node_pod_cidrs(node).or_else(|| preferred.get(meta::uid(&node.metadata)).copied());
+        pending_for(node)
+            .map(|assignment| assignment.block)
+            .or_else(|| add_missing_families(existing))
     };
-    wanting.into_iter().map(|node| (Arc::clone(node), block(node))).collect()
+    nodes_without_cidr.into_iter().map(|node| (Arc::clone(node), block(node))).collect()
 }
 
 #[cfg(test)]
@@ -208,7 +224,7 @@ mod tests {
     use super::*;
     use crate::testing;
 
-    fn node(name: &str, block: Option<&str>) -> Arc<Node> {
+    fn node_with_cidr(name: &str, block: Option<&str>) -> Arc<Node> {
         Arc::new(Node {
             metadata: testing::meta(name),
             spec: Some(NodeSpec { pod_cidr: block.map(str::to_owned), ..NodeSpec::default() }),
@@ -221,7 +237,7 @@ mod tests {
         let none = HashMap::new();
         let given = |written| {
             let block = "10.244.0.0/24".parse().unwrap();
-            HashMap::from([("uid-b".to_owned(), Given { block, written })])
+            HashMap::from([("uid-b".to_owned(), CidrAssignment { block, written })])
         };
         let written = given(true);
         let unwritten = given(false);
@@ -229,7 +245,7 @@ mod tests {
             (
                 "first",
                 "10.244.0.0/16",
-                vec![node("a", None)],
+                vec![node_with_cidr("a", None)],
                 &none,
                 vec![("a", Some("10.244.0.0/24"))],
             ),
@@ -237,10 +253,10 @@ mod tests {
                 "the gap first",
                 "10.244.0.0/16",
                 vec![
-                    node("a", Some("10.244.0.0/24")),
-                    node("b", Some("10.244.2.0/24")),
-                    node("c", None),
-                    node("d", None),
+                    node_with_cidr("a", Some("10.244.0.0/24")),
+                    node_with_cidr("b", Some("10.244.2.0/24")),
+                    node_with_cidr("c", None),
+                    node_with_cidr("d", None),
                 ],
                 &none,
                 vec![("c", Some("10.244.1.0/24")), ("d", Some("10.244.3.0/24"))],
@@ -248,28 +264,28 @@ mod tests {
             (
                 "a larger block of another time is not cut",
                 "10.244.0.0/16",
-                vec![node("a", Some("10.244.0.0/23")), node("b", None)],
+                vec![node_with_cidr("a", Some("10.244.0.0/23")), node_with_cidr("b", None)],
                 &none,
                 vec![("b", Some("10.244.2.0/24"))],
             ),
             (
                 "given and not seen yet",
                 "10.244.0.0/16",
-                vec![node("a", None), node("b", None)],
+                vec![node_with_cidr("a", None), node_with_cidr("b", None)],
                 &written,
                 vec![("a", Some("10.244.1.0/24"))],
             ),
             (
                 "given and perhaps not written",
                 "10.244.0.0/16",
-                vec![node("a", None), node("b", None)],
+                vec![node_with_cidr("a", None), node_with_cidr("b", None)],
                 &unwritten,
                 vec![("a", Some("10.244.1.0/24")), ("b", Some("10.244.0.0/24"))],
             ),
             (
                 "a second family",
                 "10.244.0.0/16,fd00::/56",
-                vec![node("a", Some("10.244.0.0/24")), node("b", None)],
+                vec![node_with_cidr("a", Some("10.244.0.0/24")), node_with_cidr("b", None)],
                 &none,
                 vec![
                     ("a", Some("10.244.0.0/24,fd00::/64")),
@@ -279,20 +295,20 @@ mod tests {
             (
                 "a small IPv6 range",
                 "fd00::/64",
-                vec![node("a", None)],
+                vec![node_with_cidr("a", None)],
                 &none,
                 vec![("a", Some("fd00::/72"))],
             ),
             (
                 "none left",
                 "10.244.0.0/24",
-                vec![node("a", Some("10.244.0.0/24")), node("b", None)],
+                vec![node_with_cidr("a", Some("10.244.0.0/24")), node_with_cidr("b", None)],
                 &none,
                 vec![("b", None)],
             ),
         ];
         for (name, cluster, nodes, given, expected) in cases {
-            let plan = plan_blocks(cluster.parse().unwrap(), 24, &nodes, given);
+            let plan = plan_pod_cidrs(cluster.parse().unwrap(), 24, &nodes, given);
             let seen: Vec<(String, Option<String>)> = plan
                 .into_iter()
                 .map(|(node, block)| {
@@ -310,18 +326,18 @@ mod tests {
 
     #[tokio::test]
     async fn a_node_gets_its_block_after_a_failed_write() {
-        let (client, asked) = testing::server([500, 200]);
+        let (client, requests) = testing::fake_server([500, 200]);
         let context = testing::context(client);
-        let (controller, _queue) = NodeAddresses::new(&context);
-        context.caches.nodes.apply(Arc::unwrap_or_clone(node("a", None)));
+        let (controller, _queue) = NodeIpamController::new(&context);
+        context.caches.nodes.apply(Arc::unwrap_or_clone(node_with_cidr("a", None)));
         assert!(controller.pass(&()).await.is_err());
         assert_eq!(controller.pass(&()).await.unwrap(), Next::OnChange);
-        let blocks: Vec<_> = asked.lock().iter().map(|request| request.1.clone()).collect();
+        let blocks: Vec<_> = requests.lock().iter().map(|request| request.1.clone()).collect();
         assert_eq!(blocks.len(), 2);
         assert_eq!(blocks[0]["spec"]["podCIDR"], "10.244.0.0/24");
         assert_eq!(blocks[0], blocks[1]);
         controller.pass(&()).await.unwrap();
-        assert_eq!(asked.lock().len(), 2, "it is not written a third time");
+        assert_eq!(requests.lock().len(), 2, "it is not written a third time");
     }
 
     #[test]
@@ -336,16 +352,17 @@ mod tests {
         ];
         for (preferred, expected) in cases {
             let mut nodes = [
-                node("a", Some("10.244.0.0/24")),
-                node("new", None),
-                node("b", None),
-                node("c", None),
+                node_with_cidr("a", Some("10.244.0.0/24")),
+                node_with_cidr("new", None),
+                node_with_cidr("b", None),
+                node_with_cidr("c", None),
             ];
             for node in &mut nodes[2..] {
                 let annotation = (PREFERRED_POD_CIDRS.to_owned(), preferred.to_owned());
                 Arc::make_mut(node).metadata.annotations = Some([annotation].into());
             }
-            let plan = plan_blocks("10.244.0.0/16".parse().unwrap(), 24, &nodes, &HashMap::new());
+            let plan =
+                plan_pod_cidrs("10.244.0.0/16".parse().unwrap(), 24, &nodes, &HashMap::new());
             let blocks: Vec<_> = plan.iter().map(|(_, block)| block.unwrap().to_string()).collect();
             assert_eq!(blocks, expected.map(|n| format!("10.244.{n}.0/24")), "{preferred}");
         }
@@ -353,13 +370,16 @@ mod tests {
 
     #[tokio::test]
     async fn a_refused_block_is_not_tried_again() {
-        let (client, asked) = testing::server([422, 200]);
+        let (client, requests) = testing::fake_server([422, 200]);
         let context = testing::context(client);
-        let (controller, _queue) = NodeAddresses::new(&context);
-        context.caches.nodes.apply(Arc::unwrap_or_clone(node("a", None)));
+        let (controller, _queue) = NodeIpamController::new(&context);
+        context.caches.nodes.apply(Arc::unwrap_or_clone(node_with_cidr("a", None)));
         assert!(controller.pass(&()).await.is_err());
-        context.caches.nodes.apply(Arc::unwrap_or_clone(node("b", Some("10.244.0.0/24"))));
+        context
+            .caches
+            .nodes
+            .apply(Arc::unwrap_or_clone(node_with_cidr("b", Some("10.244.0.0/24"))));
         controller.pass(&()).await.unwrap();
-        assert_eq!(asked.lock()[1].1["spec"]["podCIDR"], "10.244.1.0/24");
+        assert_eq!(requests.lock()[1].1["spec"]["podCIDR"], "10.244.1.0/24");
     }
 }

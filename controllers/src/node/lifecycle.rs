@@ -27,8 +27,10 @@ use parking_lot::Mutex;
 use serde_json::json;
 use tokio::time::Instant;
 
-use super::taints::{Readiness, evicts, plan_taints, plan_unknown, readiness};
-use super::zones::{Eviction, Zones};
+use super::taints::{
+    Readiness, has_eviction_taint, node_readiness, plan_taints, plan_unknown_conditions,
+};
+use super::zones::{EvictionDecision, ZoneEvictionLimiter};
 use crate::framework::context::Context;
 use crate::framework::error::{Doing, Error, ignore_not_found};
 use crate::framework::events::Severity::{Normal, Warning};
@@ -39,20 +41,20 @@ use crate::framework::runner::{Controller, Next};
 
 const COMPONENT: &str = "node-controller";
 /// Namespace of the nodes' leases.
-const LEASES: &str = "kube-node-lease";
+const LEASE_NAMESPACE: &str = "kube-node-lease";
 /// Delay of a timer from which this master counts as having been stopped.
-const LATE: Duration = Duration::from_secs(5);
+const MAX_TIMER_LATENESS: Duration = Duration::from_secs(5);
 /// Least time that every node gets to reach a new leader. It also gets a quarter of its grace
 /// period, for which an agent waits for an answer.
-const AFTER_ELECTION: Duration = Duration::from_secs(5);
+const MIN_GRACE_AFTER_ELECTION: Duration = Duration::from_secs(5);
 
-pub(crate) struct NodeLifecycle {
+pub(crate) struct NodeLifecycleController {
     context: Context,
     queue: Queue<String>,
     heartbeats: Arc<Mutex<HashMap<String, Heartbeat>>>,
-    zones: Arc<Mutex<Zones>>,
+    zones: Arc<Mutex<ZoneEvictionLimiter>>,
     /// Unready nodes whose pods have been marked, with their readiness in the last pass.
-    marked: Mutex<HashMap<String, Readiness>>,
+    nodes_with_marked_pods: Mutex<HashMap<String, Readiness>>,
 }
 
 /// The last heartbeat of a node.
@@ -61,11 +63,11 @@ struct Heartbeat {
     lease: Option<Timestamp>,
     status: Option<Timestamp>,
     /// Duration of the lease.
-    lasts: Duration,
+    lease_duration: Duration,
     seen: Instant,
 }
 
-impl NodeLifecycle {
+impl NodeLifecycleController {
     /// The controller and the queue of node names that the caches feed.
     pub(crate) fn new(context: &Context) -> (Arc<Self>, Queue<String>) {
         let queue = Queue::new();
@@ -75,14 +77,14 @@ impl NodeLifecycle {
             queue: queue.clone(),
             heartbeats: Arc::default(),
             zones: Arc::default(),
-            marked: Mutex::default(),
+            nodes_with_marked_pods: Mutex::default(),
         });
         let heartbeats = Arc::clone(&controller.heartbeats);
         let zones = Arc::clone(&controller.zones);
         let grace = context.config.node_monitor_grace;
         let watched = context.watched.clone();
-        let longest = grace.saturating_sub(AFTER_ELECTION.max(grace.div_f32(4.0)));
-        let silence = move |object: &ObjectMeta| watched.unchanged(object).min(longest);
+        let max_silence = grace.saturating_sub(MIN_GRACE_AFTER_ELECTION.max(grace.div_f32(4.0)));
+        let silence = move |object: &ObjectMeta| watched.time_unchanged(object).min(max_silence);
         let node_silence = silence.clone();
         queue.watches(&caches.nodes, move |old, new| {
             let Some(node) = new.or(old) else { return Vec::new() };
@@ -90,22 +92,25 @@ impl NodeLifecycle {
             let silent = node_silence(&node.metadata);
             let node = new.map(|node| &**node);
             let grace = grace.saturating_sub(silent);
-            let mut concerned = zones.lock().update(&name, node, Instant::now(), grace);
+            let mut needs_pass = zones.lock().update_node(&name, node, Instant::now(), grace);
             match new {
                 Some(node) => {
-                    record(&heartbeats, &name, silent, |known| known.status = reported(node));
+                    record_heartbeat(&heartbeats, &name, silent, |heartbeat| {
+                        heartbeat.status = ready_heartbeat_time(node)
+                    });
                 }
                 None => drop(heartbeats.lock().remove(&name)),
             }
-            concerned.push(name);
-            concerned
+            needs_pass.push(name);
+            needs_pass
         });
         let heartbeats = Arc::clone(&controller.heartbeats);
         queue.watches(&caches.leases, move |old, new| {
-            let lease = new.filter(|lease| meta::namespace(&lease.metadata) == LEASES)?;
+            let lease = new.filter(|lease| meta::namespace(&lease.metadata) == LEASE_NAMESPACE)?;
             let name = meta::name(&lease.metadata);
-            record(&heartbeats, name, silence(&lease.metadata), |known| {
-                (known.lease, known.lasts) = (renewed(lease), duration(lease));
+            record_heartbeat(&heartbeats, name, silence(&lease.metadata), |heartbeat| {
+                heartbeat.lease = lease_renew_time(lease);
+                heartbeat.lease_duration = lease_duration(lease);
             });
             // The first lease starts the timer; later ones only move it.
             old.is_none().then(|| name.to_owned())
@@ -114,15 +119,16 @@ impl NodeLifecycle {
     }
 
     /// Rest of the node's grace period; `None` when it is over.
-    fn grace_left(&self, name: &str, node: &Node) -> Option<Duration> {
+    fn remaining_grace_period(&self, name: &str, node: &Node) -> Option<Duration> {
         let grace = self.context.config.node_monitor_grace;
         let mut heartbeats = self.heartbeats.lock();
         // A node seen for the first time gets the full grace period: this controller
         // may have started just now.
         let Some(last) = heartbeats.get_mut(name) else { return Some(grace) };
-        let grace = grace.max(last.lasts);
+        let grace = grace.max(last.lease_duration);
         // A master that missed the end of the period could not hear heartbeats either.
-        if readiness(node) != Readiness::Unknown && last.seen.elapsed() > grace.saturating_add(LATE)
+        if node_readiness(node) != Readiness::Unknown
+            && last.seen.elapsed() > grace.saturating_add(MAX_TIMER_LATENESS)
         {
             last.seen = Instant::now();
         }
@@ -130,13 +136,13 @@ impl NodeLifecycle {
     }
 
     async fn mark_unreachable(&self, name: &str, node: &Node) -> Result<(), Error> {
-        let conditions = plan_unknown(node, meta::now());
+        let conditions = plan_unknown_conditions(node, meta::now());
         if conditions.is_empty() {
             return Ok(());
         }
         if conditions.iter().any(|condition| condition.type_ == "Ready") {
             let message = format!("Node {name} status is now: NodeNotReady");
-            self.context.record(COMPONENT, node, Normal, "NodeNotReady", message);
+            self.context.record_event(COMPONENT, node, Normal, "NodeNotReady", message);
         }
         // Conditions merge by type, so those of other clients stay. The revision protects
         // a report that has just arrived.
@@ -152,15 +158,22 @@ impl NodeLifecycle {
 
     /// Whether the node may evict its pods. A node that does so already continues,
     /// unless no node of the cluster is ready.
-    fn eviction(&self, name: &str, node: &Node) -> Eviction {
+    fn decide_eviction(&self, name: &str, node: &Node) -> EvictionDecision {
         let mut zones = self.zones.lock();
-        if readiness(node) == Readiness::Ready || (evicts(node) && !zones.is_off()) {
-            return Eviction::Now;
+        if node_readiness(node) == Readiness::Ready
+            || (has_eviction_taint(node) && !zones.has_no_ready_node())
+        {
+            return EvictionDecision::Now;
         }
-        zones.take_turn(name, Instant::now())
+        zones.request_eviction(name, Instant::now())
     }
 
-    async fn write_taints(&self, name: &str, node: &Node, eviction: Eviction) -> Result<(), Error> {
+    async fn write_taints(
+        &self,
+        name: &str,
+        node: &Node,
+        eviction: EvictionDecision,
+    ) -> Result<(), Error> {
         let Some(taints) = plan_taints(node, eviction, meta::now()) else { return Ok(()) };
         // The revision protects taints that other clients write at the same time.
         let patch = json!({
@@ -173,14 +186,14 @@ impl NodeLifecycle {
     }
 
     /// Marks the ready pods of the node as not ready.
-    async fn mark_pods(&self, node: &str) -> Result<(), Error> {
-        let on_node = self.context.caches.pods.indexed(&pods::on_node(node));
+    async fn mark_pods_not_ready(&self, node: &str) -> Result<(), Error> {
+        let on_node = self.context.caches.pods.by_index_term(&pods::node_term(node));
         let ready = on_node.iter().filter(|pod| pods::is_ready(pod));
-        let marks = ready.map(|pod| self.mark_pod(pod));
+        let marks = ready.map(|pod| self.mark_pod_not_ready(pod));
         join_all(marks).await.into_iter().collect()
     }
 
-    async fn mark_pod(&self, pod: &Pod) -> Result<(), Error> {
+    async fn mark_pod_not_ready(&self, pod: &Pod) -> Result<(), Error> {
         let namespace = meta::namespace(&pod.metadata);
         let name = meta::name(&pod.metadata);
         let condition = json!({
@@ -197,23 +210,23 @@ impl NodeLifecycle {
             .is_some()
         {
             let message = "Node is not ready".to_owned();
-            self.context.record(COMPONENT, pod, Warning, "NodeNotReady", message);
+            self.context.record_event(COMPONENT, pod, Warning, "NodeNotReady", message);
         }
         Ok(())
     }
 }
 
-impl Controller for NodeLifecycle {
+impl Controller for NodeLifecycleController {
     type Key = String;
     const NAME: &'static str = "node-lifecycle";
 
     async fn pass(&self, name: &String) -> Result<Next, Error> {
         let Some(node) = self.context.caches.nodes.get(&Key::new("", name)) else {
-            self.marked.lock().remove(name);
-            return self.mark_pods(name).await.map(|()| Next::OnChange);
+            self.nodes_with_marked_pods.lock().remove(name);
+            return self.mark_pods_not_ready(name).await.map(|()| Next::OnChange);
         };
-        let grace_left = self.grace_left(name, &node);
-        if grace_left.is_none() && readiness(&node) != Readiness::Unknown {
+        let grace_left = self.remaining_grace_period(name, &node);
+        if grace_left.is_none() && node_readiness(&node) != Readiness::Unknown {
             // The event of this write queues the next pass, which sets the taints.
             self.mark_unreachable(name, &node).await?;
             return Ok(Next::OnChange);
@@ -223,33 +236,37 @@ impl Controller for NodeLifecycle {
         if let Some(left) = grace_left {
             self.queue.add_after(name.clone(), left);
         }
-        let eviction = self.eviction(name, &node);
+        let eviction = self.decide_eviction(name, &node);
         // Refused taints must not keep the pods in their services.
         let tainted = self.write_taints(name, &node, eviction).await;
         if tainted.as_ref().is_err_and(Error::is_expected) {
             // The cache lags behind, and the node may be ready again.
             return tainted.map(|()| Next::OnChange);
         }
-        let before = self.marked.lock().get(name).copied();
-        let now = readiness(&node);
-        if now == Readiness::Ready {
-            self.marked.lock().remove(name);
+        let previous = self.nodes_with_marked_pods.lock().get(name).copied();
+        let current = node_readiness(&node);
+        if current == Readiness::Ready {
+            self.nodes_with_marked_pods.lock().remove(name);
         } else {
-            if before.is_none_or(|before| before != now && now == Readiness::Unknown) {
-                self.mark_pods(name).await?;
+            // Mark the pods when the node becomes unready, and again when its heartbeats stop.
+            if previous.is_none_or(|previous| previous != current && current == Readiness::Unknown)
+            {
+                self.mark_pods_not_ready(name).await?;
             }
-            self.marked.lock().insert(name.clone(), now);
+            self.nodes_with_marked_pods.lock().insert(name.clone(), current);
         }
         tainted?;
         Ok(match eviction {
-            Eviction::In(rest) => Next::After(rest),
-            Eviction::Now | Eviction::Held | Eviction::Off => Next::OnChange,
+            EvictionDecision::In(delay) => Next::After(delay),
+            EvictionDecision::Now | EvictionDecision::Held | EvictionDecision::Off => {
+                Next::OnChange
+            }
         })
     }
 }
 
 /// Updates the node's heartbeat with one of this `age`. Only a changed value counts as a new one.
-fn record(
+fn record_heartbeat(
     heartbeats: &Mutex<HashMap<String, Heartbeat>>,
     name: &str,
     age: Duration,
@@ -260,7 +277,7 @@ fn record(
     let last = heartbeats.entry(name.to_owned()).or_insert_with(|| Heartbeat {
         lease: None,
         status: None,
-        lasts: Duration::ZERO,
+        lease_duration: Duration::ZERO,
         seen,
     });
     let before = last.clone();
@@ -272,17 +289,17 @@ fn record(
 
 /// The heartbeat in the condition `Ready`. Other conditions may have writers that outlive
 /// the agent. This controller writes `Unknown`, so that is no heartbeat.
-fn reported(node: &Node) -> Option<Timestamp> {
+fn ready_heartbeat_time(node: &Node) -> Option<Timestamp> {
     let ready =
         skiff_api::node::condition(node, "Ready").filter(|ready| ready.status != "Unknown")?;
     ready.last_heartbeat_time.as_ref().map(|time| time.0)
 }
 
-fn renewed(lease: &Lease) -> Option<Timestamp> {
+fn lease_renew_time(lease: &Lease) -> Option<Timestamp> {
     lease.spec.as_ref()?.renew_time.as_ref().map(|time| time.0)
 }
 
-fn duration(lease: &Lease) -> Duration {
+fn lease_duration(lease: &Lease) -> Duration {
     let seconds = lease.spec.as_ref().and_then(|spec| spec.lease_duration_seconds);
     meta::seconds(seconds.unwrap_or(0))
 }
@@ -298,13 +315,13 @@ mod tests {
         for (node_age, lease_age, left) in
             [(900, 25, 15), (25, 900, 15), (900, 900, 10), (900, 0, 40)]
         {
-            let mut context = crate::testing::context(crate::testing::server([200]).0);
+            let mut context = crate::testing::context(crate::testing::fake_server([200]).0);
             context.watched = crate::Watched::new(Duration::from_secs);
-            let (controller, _queue) = NodeLifecycle::new(&context);
+            let (controller, _queue) = NodeLifecycleController::new(&context);
             let mut node = crate::testing::node(Vec::new());
             node.metadata.resource_version = Some(node_age.to_string());
             let name = meta::name(&node.metadata).to_owned();
-            let metadata = json!({"namespace": LEASES, "name": name, "resourceVersion": lease_age.to_string()});
+            let metadata = json!({"namespace": LEASE_NAMESPACE, "name": name, "resourceVersion": lease_age.to_string()});
             let lease = json!({"metadata": metadata, "spec": {"leaseDurationSeconds": 40}});
             context.caches.leases.apply(serde_json::from_value(lease).unwrap());
             node.status = serde_json::from_value(json!({"conditions": [
@@ -312,7 +329,10 @@ mod tests {
             ]}))
             .unwrap();
             context.caches.nodes.apply(node.clone());
-            assert_eq!(controller.grace_left(&name, &node), Some(Duration::from_secs(left)));
+            assert_eq!(
+                controller.remaining_grace_period(&name, &node),
+                Some(Duration::from_secs(left))
+            );
         }
     }
 
@@ -320,29 +340,35 @@ mod tests {
     async fn only_a_changed_lease_is_a_heartbeat() {
         let heartbeats = Mutex::default();
         let at = |second| Some(Timestamp::from_second(second).unwrap());
-        record(&heartbeats, "node-1", Duration::ZERO, |known| known.lease = at(1));
+        record_heartbeat(&heartbeats, "node-1", Duration::ZERO, |heartbeat| {
+            heartbeat.lease = at(1)
+        });
         let first = heartbeats.lock()["node-1"].seen;
         tokio::time::advance(Duration::from_secs(10)).await;
-        record(&heartbeats, "node-1", Duration::ZERO, |known| known.lease = at(1));
+        record_heartbeat(&heartbeats, "node-1", Duration::ZERO, |heartbeat| {
+            heartbeat.lease = at(1)
+        });
         assert_eq!(heartbeats.lock()["node-1"].seen, first, "the same lease listed again");
-        record(&heartbeats, "node-1", Duration::ZERO, |known| known.lease = at(2));
+        record_heartbeat(&heartbeats, "node-1", Duration::ZERO, |heartbeat| {
+            heartbeat.lease = at(2)
+        });
         assert_eq!(heartbeats.lock()["node-1"].seen, first + Duration::from_secs(10));
     }
 
     #[tokio::test(start_paused = true)]
     async fn the_grace_period_begins_anew_after_the_master_was_stopped() {
-        let context = testing::context(testing::server([200]).0);
-        let (controller, _queue) = NodeLifecycle::new(&context);
+        let context = testing::context(testing::fake_server([200]).0);
+        let (controller, _queue) = NodeLifecycleController::new(&context);
         let node = testing::node(vec![]);
         let grace = context.config.node_monitor_grace;
         context.caches.nodes.apply(node.clone());
         tokio::time::advance(Duration::from_secs(3600)).await;
-        assert_eq!(controller.grace_left("node-1", &node), Some(grace));
+        assert_eq!(controller.remaining_grace_period("node-1", &node), Some(grace));
         tokio::time::advance(grace).await;
-        assert_eq!(controller.grace_left("node-1", &node), None);
+        assert_eq!(controller.remaining_grace_period("node-1", &node), None);
     }
 
-    fn reporting(type_: &str, status: &str) -> Node {
+    fn node_with_condition(type_: &str, status: &str) -> Node {
         let at = meta::time(testing::at(1));
         let condition = json!({"type": type_, "status": status, "lastHeartbeatTime": at});
         Node { status: testing::typed(json!({"conditions": [condition]})), ..testing::node(vec![]) }
@@ -350,34 +376,40 @@ mod tests {
 
     #[test]
     fn conditions_of_other_writers_are_no_heartbeat() {
-        assert_eq!(reported(&reporting("Ready", "False")), Some(testing::at(1)));
-        assert_eq!(reported(&reporting("KernelDeadlock", "False")), None);
+        assert_eq!(
+            ready_heartbeat_time(&node_with_condition("Ready", "False")),
+            Some(testing::at(1))
+        );
+        assert_eq!(ready_heartbeat_time(&node_with_condition("KernelDeadlock", "False")), None);
     }
 
     #[tokio::test(start_paused = true)]
     async fn pods_are_marked_again_when_an_unready_node_falls_silent() {
-        let (client, asked) = testing::server([403, 200, 403, 403, 200, 403]);
+        let (client, requests) = testing::fake_server([403, 200, 403, 403, 200, 403]);
         let context = testing::context(client);
-        let (controller, _queue) = NodeLifecycle::new(&context);
+        let (controller, _queue) = NodeLifecycleController::new(&context);
         context.caches.pods.apply(testing::ready_pod("a", testing::at(0)));
         for (status, marks) in [("False", 1), ("False", 1), ("Unknown", 2), ("Unknown", 2)] {
-            context.caches.nodes.apply(reporting("Ready", status));
+            context.caches.nodes.apply(node_with_condition("Ready", status));
             controller.pass(&"node-1".to_owned()).await.expect_err("the taints are refused");
-            let asked = asked.lock();
-            assert_eq!(asked.iter().filter(|one| one.0.contains("/pods/")).count(), marks);
+            let requests = requests.lock();
+            assert_eq!(
+                requests.iter().filter(|request| request.0.contains("/pods/")).count(),
+                marks
+            );
         }
     }
 
     #[tokio::test(start_paused = true)]
     async fn the_grace_period_ends_in_time_though_passes_fail() {
-        let context = testing::context(testing::server([403]).0);
-        let (controller, queue) = NodeLifecycle::new(&context);
-        context.caches.nodes.apply(reporting("Ready", "False"));
+        let context = testing::context(testing::fake_server([403]).0);
+        let (controller, queue) = NodeLifecycleController::new(&context);
+        context.caches.nodes.apply(node_with_condition("Ready", "False"));
         let name = queue.next().await;
         controller.pass(&name).await.expect_err("the taints are refused");
-        queue.done(&name);
+        queue.finish_pass(&name);
         let next = tokio::time::timeout(
-            context.config.node_monitor_grace.saturating_add(LATE),
+            context.config.node_monitor_grace.saturating_add(MAX_TIMER_LATENESS),
             queue.next(),
         );
         assert_eq!(next.await, Ok(name));
@@ -385,10 +417,10 @@ mod tests {
 
     #[tokio::test]
     async fn pods_of_a_deleted_node_are_not_ready() {
-        let (client, asked) = testing::server([200]);
+        let (client, requests) = testing::fake_server([200]);
         let context = testing::context(client);
         context.caches.pods.apply(testing::ready_pod("a", testing::at(0)));
-        NodeLifecycle::new(&context).0.pass(&"node-1".to_owned()).await.unwrap();
-        assert_eq!(asked.lock()[0].1["status"]["conditions"][0]["status"], "False");
+        NodeLifecycleController::new(&context).0.pass(&"node-1".to_owned()).await.unwrap();
+        assert_eq!(requests.lock()[0].1["status"]["conditions"][0]["status"], "False");
     }
 }

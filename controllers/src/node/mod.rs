@@ -7,7 +7,7 @@ mod lifecycle;
 mod taints;
 mod zones;
 
-pub(crate) use self::eviction::TaintEvictions;
+pub(crate) use self::eviction::TaintEvictionController;
 
-pub(crate) use self::ipam::NodeAddresses;
-pub(crate) use self::lifecycle::NodeLifecycle;
+pub(crate) use self::ipam::NodeIpamController;
+pub(crate) use self::lifecycle::NodeLifecycleController;

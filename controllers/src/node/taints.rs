@@ -8,7 +8,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Node, NodeCondition, Taint};
 use skiff_api::node::{condition, taints};
 
-use super::zones::Eviction;
+use super::zones::EvictionDecision;
 use crate::framework::meta;
 
 /// Key of the taint of a node that reports that it is not ready.
@@ -18,9 +18,10 @@ pub(crate) const UNREACHABLE: &str = "node.kubernetes.io/unreachable";
 /// Key of the taint of a cordoned node.
 const UNSCHEDULABLE: &str = "node.kubernetes.io/unschedulable";
 /// The conditions that only the node itself can report.
-const OWN_CONDITIONS: [&str; 4] = ["Ready", "MemoryPressure", "DiskPressure", "PIDPressure"];
+const NODE_REPORTED_CONDITIONS: [&str; 4] =
+    ["Ready", "MemoryPressure", "DiskPressure", "PIDPressure"];
 /// Conditions that keep new pods away while they hold.
-const PRESSURES: [(&str, &str); 4] = [
+const CONDITION_TAINTS: [(&str, &str); 4] = [
     ("MemoryPressure", "node.kubernetes.io/memory-pressure"),
     ("DiskPressure", "node.kubernetes.io/disk-pressure"),
     ("PIDPressure", "node.kubernetes.io/pid-pressure"),
@@ -39,7 +40,7 @@ pub(crate) enum Readiness {
 }
 
 /// The readiness that the node's conditions show.
-pub(crate) fn readiness(node: &Node) -> Readiness {
+pub(crate) fn node_readiness(node: &Node) -> Readiness {
     match condition(node, "Ready").map(|ready| ready.status.as_str()) {
         Some("True") => Readiness::Ready,
         Some("Unknown") => Readiness::Unknown,
@@ -50,13 +51,13 @@ pub(crate) fn readiness(node: &Node) -> Readiness {
 
 /// The conditions to write for a node without heartbeats; empty when they are
 /// `Unknown` already.
-pub(crate) fn plan_unknown(node: &Node, now: Timestamp) -> Vec<NodeCondition> {
+pub(crate) fn plan_unknown_conditions(node: &Node, now: Timestamp) -> Vec<NodeCondition> {
     let unknown = |type_: &&str| {
-        let known = condition(node, type_);
-        if known.is_some_and(|known| known.status == "Unknown") {
+        let observed = condition(node, type_);
+        if observed.is_some_and(|observed| observed.status == "Unknown") {
             return None;
         }
-        let (reason, message) = match known {
+        let (reason, message) = match observed {
             Some(_) => ("NodeStatusUnknown", "Kubelet stopped posting node status."),
             None => ("NodeStatusNeverUpdated", "Kubelet never posted node status."),
         };
@@ -65,26 +66,30 @@ pub(crate) fn plan_unknown(node: &Node, now: Timestamp) -> Vec<NodeCondition> {
             status: "Unknown".into(),
             reason: Some(reason.into()),
             message: Some(message.into()),
-            last_heartbeat_time: known
-                .and_then(|known| known.last_heartbeat_time.clone())
+            last_heartbeat_time: observed
+                .and_then(|observed| observed.last_heartbeat_time.clone())
                 .or_else(|| node.metadata.creation_timestamp.clone()),
             last_transition_time: Some(meta::time(now)),
         })
     };
-    OWN_CONDITIONS.iter().filter_map(unknown).collect()
+    NODE_REPORTED_CONDITIONS.iter().filter_map(unknown).collect()
 }
 
 /// Whether the node evicts pods because it is not ready.
-pub(crate) fn evicts(node: &Node) -> bool {
-    taints(node).iter().any(|taint| is_ours(taint) && taint.effect == "NoExecute")
+pub(crate) fn has_eviction_taint(node: &Node) -> bool {
+    taints(node).iter().any(|taint| is_managed_taint(taint) && taint.effect == "NoExecute")
 }
 
 /// The node's taints after its conditions; `None` when they are right. `eviction`
 /// says whether a node that is not ready may evict its pods.
-pub(crate) fn plan_taints(node: &Node, eviction: Eviction, now: Timestamp) -> Option<Vec<Taint>> {
+pub(crate) fn plan_taints(
+    node: &Node,
+    eviction: EvictionDecision,
+    now: Timestamp,
+) -> Option<Vec<Taint>> {
     let observed = taints(node);
     let mut desired: Vec<(&str, &str)> = Vec::new();
-    let unready = match readiness(node) {
+    let unready = match node_readiness(node) {
         Readiness::Ready => None,
         Readiness::NotReady => Some(NOT_READY),
         Readiness::Unknown => Some(UNREACHABLE),
@@ -92,11 +97,11 @@ pub(crate) fn plan_taints(node: &Node, eviction: Eviction, now: Timestamp) -> Op
     if let Some(key) = unready {
         desired.push((key, "NoSchedule"));
         // A node that has not reported yet has its grace period.
-        if eviction == Eviction::Now && condition(node, "Ready").is_some() {
+        if eviction == EvictionDecision::Now && condition(node, "Ready").is_some() {
             desired.push((key, "NoExecute"));
         }
     }
-    for (type_, key) in PRESSURES {
+    for (type_, key) in CONDITION_TAINTS {
         if condition(node, type_).is_some_and(|condition| condition.status == "True") {
             desired.push((key, "NoSchedule"));
         }
@@ -106,7 +111,7 @@ pub(crate) fn plan_taints(node: &Node, eviction: Eviction, now: Timestamp) -> Op
     }
     let mut taints = observed.to_vec();
     taints.retain(|taint| {
-        !is_ours(taint) || desired.contains(&(taint.key.as_str(), taint.effect.as_str()))
+        !is_managed_taint(taint) || desired.contains(&(taint.key.as_str(), taint.effect.as_str()))
     });
     for (key, effect) in desired {
         if !taints.iter().any(|taint| taint.key == key && taint.effect == effect) {
@@ -121,12 +126,13 @@ pub(crate) fn plan_taints(node: &Node, eviction: Eviction, now: Timestamp) -> Op
     (taints != observed).then_some(taints)
 }
 
-fn is_ours(taint: &Taint) -> bool {
+fn is_managed_taint(taint: &Taint) -> bool {
     match taint.key.as_str() {
         NOT_READY | UNREACHABLE => matches!(taint.effect.as_str(), "NoSchedule" | "NoExecute"),
         key => {
             taint.effect == "NoSchedule"
-                && (key == UNSCHEDULABLE || PRESSURES.iter().any(|(_, known)| *known == key))
+                && (key == UNSCHEDULABLE
+                    || CONDITION_TAINTS.iter().any(|(_, managed_key)| *managed_key == key))
         }
     }
 }
@@ -139,7 +145,10 @@ mod tests {
     use crate::testing;
     use crate::testing::at;
 
-    fn node(conditions: &[(&str, &str)], taints: &[(&str, &str)]) -> Node {
+    fn node_with_conditions_and_taints(
+        conditions: &[(&str, &str)],
+        taints: &[(&str, &str)],
+    ) -> Node {
         let conditions = conditions.iter().map(|(type_, status)| NodeCondition {
             type_: (*type_).into(),
             status: (*status).into(),
@@ -165,24 +174,39 @@ mod tests {
         let custom = ("example.com/gpu", "NoSchedule");
         let sick = [custom, (UNREACHABLE, "NoSchedule"), (UNREACHABLE, "NoExecute")];
         let cases = [
-            ("healthy", node(&[("Ready", "True")], &[custom]), None),
-            ("silent", node(&[("Ready", "Unknown")], &[custom]), Some(sick.to_vec())),
-            ("silent still", node(&[("Ready", "Unknown")], &sick), None),
-            ("back", node(&[("Ready", "True")], &sick), Some(vec![custom])),
+            ("healthy", node_with_conditions_and_taints(&[("Ready", "True")], &[custom]), None),
+            (
+                "silent",
+                node_with_conditions_and_taints(&[("Ready", "Unknown")], &[custom]),
+                Some(sick.to_vec()),
+            ),
+            ("silent still", node_with_conditions_and_taints(&[("Ready", "Unknown")], &sick), None),
+            (
+                "back",
+                node_with_conditions_and_taints(&[("Ready", "True")], &sick),
+                Some(vec![custom]),
+            ),
             (
                 "back and not ready",
-                node(&[("Ready", "False")], &sick),
+                node_with_conditions_and_taints(&[("Ready", "False")], &sick),
                 Some(vec![custom, (NOT_READY, "NoSchedule"), (NOT_READY, "NoExecute")]),
             ),
-            ("new", node(&[], &[]), Some(vec![(NOT_READY, "NoSchedule")])),
+            (
+                "new",
+                node_with_conditions_and_taints(&[], &[]),
+                Some(vec![(NOT_READY, "NoSchedule")]),
+            ),
             (
                 "short of memory",
-                node(&[("Ready", "True"), ("MemoryPressure", "True")], &[]),
+                node_with_conditions_and_taints(
+                    &[("Ready", "True"), ("MemoryPressure", "True")],
+                    &[],
+                ),
                 Some(vec![("node.kubernetes.io/memory-pressure", "NoSchedule")]),
             ),
         ];
         for (name, node, expected) in cases {
-            let taints = plan_taints(&node, Eviction::Now, at(7));
+            let taints = plan_taints(&node, EvictionDecision::Now, at(7));
             let seen: Option<Vec<(&str, &str)>> = taints.as_ref().map(|taints| {
                 taints.iter().map(|taint| (taint.key.as_str(), taint.effect.as_str())).collect()
             });
@@ -193,19 +217,26 @@ mod tests {
     #[test]
     fn a_node_gets_no_execute_taint_while_eviction_is_held_or_off() {
         let effects = |taints: &[(&str, &str)], eviction| {
-            let taints = plan_taints(&node(&[("Ready", "Unknown")], taints), eviction, at(7));
+            let taints = plan_taints(
+                &node_with_conditions_and_taints(&[("Ready", "Unknown")], taints),
+                eviction,
+                at(7),
+            );
             taints.map(|taints| taints.into_iter().map(|taint| taint.effect).collect::<Vec<_>>())
         };
         let expected = Some(vec!["NoSchedule".to_owned()]);
-        assert_eq!(effects(&[], Eviction::Held), expected);
+        assert_eq!(effects(&[], EvictionDecision::Held), expected);
         let sick = [(UNREACHABLE, "NoSchedule"), (UNREACHABLE, "NoExecute")];
-        assert_eq!(effects(&sick, Eviction::Off), expected);
+        assert_eq!(effects(&sick, EvictionDecision::Off), expected);
     }
 
     #[test]
     fn unknown_conditions_are_written_once() {
-        let node = node(&[("Ready", "True"), ("MemoryPressure", "Unknown")], &[]);
-        let conditions = plan_unknown(&node, at(7));
+        let node = node_with_conditions_and_taints(
+            &[("Ready", "True"), ("MemoryPressure", "Unknown")],
+            &[],
+        );
+        let conditions = plan_unknown_conditions(&node, at(7));
         let seen: Vec<(&str, &str)> = conditions
             .iter()
             .map(|condition| (condition.type_.as_str(), condition.reason.as_deref().unwrap()))

@@ -14,25 +14,25 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1::Node;
 use tokio::time::Instant;
 
-use super::taints::{Readiness, readiness};
+use super::taints::{Readiness, node_readiness};
 use crate::framework::meta;
 
 /// Time between two nodes of a mostly healthy zone.
-const INTERVAL: Duration = Duration::from_secs(10);
+const EVICTION_INTERVAL: Duration = Duration::from_secs(10);
 /// Time between two nodes of a large zone that is mostly unready.
-const LONG_INTERVAL: Duration = Duration::from_secs(100);
+const SLOW_EVICTION_INTERVAL: Duration = Duration::from_secs(100);
 /// Zones with more nodes than this are large.
-const LARGE: usize = 50;
+const LARGE_ZONE_THRESHOLD: usize = 50;
 /// Number of unready nodes that does not indicate a fault of the zone.
-const FEW: usize = 2;
+const MAX_HARMLESS_UNREADY_NODES: usize = 2;
 /// Percentage of unready nodes that indicates a fault of the zone.
-const MOST_PERCENT: usize = 55;
+const UNHEALTHY_ZONE_PERCENT: usize = 55;
 /// Label of nodes whose readiness says nothing about their zone.
-const EXCLUDED: &str = "node.kubernetes.io/exclude-disruption";
+const EXCLUDE_DISRUPTION_LABEL: &str = "node.kubernetes.io/exclude-disruption";
 
 /// Whether an unready node evicts its pods.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Eviction {
+pub(crate) enum EvictionDecision {
     /// It does.
     Now,
     /// It does after this time. Existing taints stay.
@@ -45,127 +45,133 @@ pub(crate) enum Eviction {
 
 /// Rate at which the nodes of a zone may begin to evict.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Rate {
+enum EvictionRate {
     Every(Duration),
     Never,
 }
 
 /// The nodes of the cluster by zone.
 #[derive(Debug, Default)]
-pub(crate) struct Zones {
+pub(crate) struct ZoneEvictionLimiter {
     /// By name: the zone, whether the node is ready, and whether it counts there.
     nodes: HashMap<String, (String, bool, bool)>,
-    zones: HashMap<String, Zone>,
+    zones: HashMap<String, ZoneState>,
 }
 
 #[derive(Debug, Default)]
-struct Zone {
+struct ZoneState {
     ready: usize,
     not_ready: usize,
     /// The last node that began to evict, and the time at which the next one may.
-    last: Option<(String, Instant)>,
+    last_eviction: Option<(String, Instant)>,
 }
 
-impl Zone {
-    fn rate(&self) -> Rate {
-        let all = self.ready.saturating_add(self.not_ready);
-        let most = self.not_ready.saturating_mul(100) >= all.saturating_mul(MOST_PERCENT);
+impl ZoneState {
+    fn eviction_rate(&self) -> EvictionRate {
+        let total = self.ready.saturating_add(self.not_ready);
+        let is_mostly_unready =
+            self.not_ready.saturating_mul(100) >= total.saturating_mul(UNHEALTHY_ZONE_PERCENT);
         // A zone without a ready node is cut off; other zones can take its pods.
-        if self.ready == 0 || self.not_ready <= FEW || !most {
-            Rate::Every(INTERVAL)
-        } else if all > LARGE {
-            Rate::Every(LONG_INTERVAL)
+        if self.ready == 0 || self.not_ready <= MAX_HARMLESS_UNREADY_NODES || !is_mostly_unready {
+            EvictionRate::Every(EVICTION_INTERVAL)
+        } else if total > LARGE_ZONE_THRESHOLD {
+            EvictionRate::Every(SLOW_EVICTION_INTERVAL)
         } else {
-            Rate::Never
+            EvictionRate::Never
         }
     }
 }
 
-impl Zones {
+impl ZoneEvictionLimiter {
     /// Updates a node, `None` when it is gone. Returns the unready nodes whose
     /// eviction this may change, because the rate of their zone did. `grace` is the
     /// time in which nodes may report after an outage of the whole cluster.
-    pub(crate) fn update(
+    pub(crate) fn update_node(
         &mut self,
         name: &str,
         node: Option<&Node>,
         now: Instant,
         grace: Duration,
     ) -> Vec<String> {
-        let counts = node.is_some_and(|node| !meta::labels(&node.metadata).contains_key(EXCLUDED));
-        let state = node.map(|node| (zone_of(node), readiness(node) == Readiness::Ready, counts));
+        let counts = node.is_some_and(|node| {
+            !meta::labels(&node.metadata).contains_key(EXCLUDE_DISRUPTION_LABEL)
+        });
+        let state = node
+            .map(|node| (region_and_zone(node), node_readiness(node) == Readiness::Ready, counts));
         if self.nodes.get(name) == state.as_ref() {
             return Vec::new();
         }
-        let was_off = self.is_off();
-        let rates = self.rates();
+        let was_all_unready = self.has_no_ready_node();
+        let rates = self.eviction_rates_by_zone();
         let before = match &state {
             Some(state) => self.nodes.insert(name.to_owned(), state.clone()),
             None => self.nodes.remove(name),
         };
         if let Some((zone, ready, true)) = before
-            && let Some(known) = self.zones.get_mut(&zone)
+            && let Some(zone_state) = self.zones.get_mut(&zone)
         {
-            let count = if ready { &mut known.ready } else { &mut known.not_ready };
+            let count = if ready { &mut zone_state.ready } else { &mut zone_state.not_ready };
             *count = count.saturating_sub(1);
-            if known.ready == 0 && known.not_ready == 0 {
+            if zone_state.ready == 0 && zone_state.not_ready == 0 {
                 self.zones.remove(&zone);
             }
         }
         if let Some((zone, ready, true)) = state {
-            let known = self.zones.entry(zone).or_default();
-            let count = if ready { &mut known.ready } else { &mut known.not_ready };
+            let zone_state = self.zones.entry(zone).or_default();
+            let count = if ready { &mut zone_state.ready } else { &mut zone_state.not_ready };
             *count = count.saturating_add(1);
         }
-        let off = self.is_off();
-        if was_off && !off {
+        let is_all_unready = self.has_no_ready_node();
+        if was_all_unready && !is_all_unready {
             // The first node is back: the others get time to follow.
             for zone in self.zones.values_mut() {
-                zone.last = Some((String::new(), skiff_clock::after(now, grace)));
+                zone.last_eviction = Some((String::new(), skiff_clock::after(now, grace)));
             }
         }
-        let rates_now = self.rates();
-        if was_off == off && rates == rates_now {
+        let rates_now = self.eviction_rates_by_zone();
+        if was_all_unready == is_all_unready && rates == rates_now {
             return Vec::new();
         }
-        let concerned = self.nodes.iter().filter(|(_, (zone, ready, _))| {
-            !ready && (was_off != off || rates.get(zone) != rates_now.get(zone))
+        let needs_pass = self.nodes.iter().filter(|(_, (zone, ready, _))| {
+            !ready && (was_all_unready != is_all_unready || rates.get(zone) != rates_now.get(zone))
         });
-        concerned.map(|(name, _)| name.clone()).collect()
+        needs_pass.map(|(name, _)| name.clone()).collect()
     }
 
     /// Whether an unready node may evict its pods. If so, the next node of the zone
     /// has to wait.
-    pub(crate) fn take_turn(&mut self, name: &str, now: Instant) -> Eviction {
-        if self.is_off() {
-            return Eviction::Off;
+    pub(crate) fn request_eviction(&mut self, name: &str, now: Instant) -> EvictionDecision {
+        if self.has_no_ready_node() {
+            return EvictionDecision::Off;
         }
-        let Some((zone, ..)) = self.nodes.get(name) else { return Eviction::Held };
+        let Some((zone, ..)) = self.nodes.get(name) else { return EvictionDecision::Held };
         let zone = self.zones.entry(zone.clone()).or_default();
-        let Rate::Every(interval) = zone.rate() else { return Eviction::Held };
-        match &zone.last {
+        let EvictionRate::Every(interval) = zone.eviction_rate() else {
+            return EvictionDecision::Held;
+        };
+        match &zone.last_eviction {
             // Its taint has not been written yet.
-            Some((last, _)) if last == name => Eviction::Now,
-            Some((_, next)) if *next > now => Eviction::In(next.duration_since(now)),
+            Some((last, _)) if last == name => EvictionDecision::Now,
+            Some((_, next)) if *next > now => EvictionDecision::In(next.duration_since(now)),
             _ => {
-                zone.last = Some((name.to_owned(), skiff_clock::after(now, interval)));
-                Eviction::Now
+                zone.last_eviction = Some((name.to_owned(), skiff_clock::after(now, interval)));
+                EvictionDecision::Now
             }
         }
     }
 
     /// Whether no node of the cluster is ready. The fault is then on the control
     /// plane's side.
-    pub(crate) fn is_off(&self) -> bool {
+    pub(crate) fn has_no_ready_node(&self) -> bool {
         self.zones.values().all(|zone| zone.ready == 0)
     }
 
-    fn rates(&self) -> HashMap<String, Rate> {
-        self.zones.iter().map(|(name, zone)| (name.clone(), zone.rate())).collect()
+    fn eviction_rates_by_zone(&self) -> HashMap<String, EvictionRate> {
+        self.zones.iter().map(|(name, zone)| (name.clone(), zone.eviction_rate())).collect()
     }
 }
 
-fn zone_of(node: &Node) -> String {
+fn region_and_zone(node: &Node) -> String {
     let label = |name: &str| meta::label(&node.metadata, name).unwrap_or_default();
     format!("{}/{}", label("topology.kubernetes.io/region"), label("topology.kubernetes.io/zone"))
 }
@@ -179,7 +185,7 @@ mod tests {
 
     const GRACE: Duration = Duration::from_secs(40);
 
-    fn node(zone: &str, ready: bool) -> Node {
+    fn node_in_zone(zone: &str, ready: bool) -> Node {
         let mut node = Node { metadata: testing::meta("node"), ..Node::default() };
         node.metadata.labels = testing::labels(&[("topology.kubernetes.io/zone", zone)]);
         let condition = NodeCondition {
@@ -193,11 +199,16 @@ mod tests {
     }
 
     /// Zone `a` with these numbers of nodes, and one ready node elsewhere.
-    fn zones(ready: usize, not_ready: usize, now: Instant) -> Zones {
-        let mut zones = Zones::default();
-        zones.update("elsewhere", Some(&node("b", true)), now, GRACE);
+    fn zones_with_nodes(ready: usize, not_ready: usize, now: Instant) -> ZoneEvictionLimiter {
+        let mut zones = ZoneEvictionLimiter::default();
+        zones.update_node("elsewhere", Some(&node_in_zone("b", true)), now, GRACE);
         for index in 0..ready + not_ready {
-            zones.update(&format!("n{index}"), Some(&node("a", index >= not_ready)), now, GRACE);
+            zones.update_node(
+                &format!("n{index}"),
+                Some(&node_in_zone("a", index >= not_ready)),
+                now,
+                GRACE,
+            );
         }
         zones
     }
@@ -206,17 +217,17 @@ mod tests {
     fn the_eviction_rate_drops_with_the_share_of_unready_nodes() {
         let now = Instant::now();
         let next = |ready, not_ready| {
-            let mut zones = zones(ready, not_ready, now);
-            (zones.take_turn("n0", now), zones.take_turn("n1", now))
+            let mut zones = zones_with_nodes(ready, not_ready, now);
+            (zones.request_eviction("n0", now), zones.request_eviction("n1", now))
         };
-        let held = Eviction::Held;
-        let wait = Eviction::In;
+        let held = EvictionDecision::Held;
+        let wait = EvictionDecision::In;
         let cases = [
-            ("two of three", 1, 2, (Eviction::Now, wait(INTERVAL))),
-            ("three of ten", 7, 3, (Eviction::Now, wait(INTERVAL))),
+            ("two of three", 1, 2, (EvictionDecision::Now, wait(EVICTION_INTERVAL))),
+            ("three of ten", 7, 3, (EvictionDecision::Now, wait(EVICTION_INTERVAL))),
             ("three of five", 2, 3, (held, held)),
-            ("most of a large zone", 20, 40, (Eviction::Now, wait(LONG_INTERVAL))),
-            ("a whole zone", 0, 5, (Eviction::Now, wait(INTERVAL))),
+            ("most of a large zone", 20, 40, (EvictionDecision::Now, wait(SLOW_EVICTION_INTERVAL))),
+            ("a whole zone", 0, 5, (EvictionDecision::Now, wait(EVICTION_INTERVAL))),
         ];
         for (name, ready, not_ready, expected) in cases {
             assert_eq!(next(ready, not_ready), expected, "{name}");
@@ -226,42 +237,46 @@ mod tests {
     #[test]
     fn a_node_keeps_its_turn_until_its_taint_is_written() {
         let now = Instant::now();
-        let mut zones = zones(8, 2, now);
-        assert_eq!(zones.take_turn("n0", now), Eviction::Now);
-        assert_eq!(zones.take_turn("n0", now), Eviction::Now, "its write failed");
-        assert_eq!(zones.take_turn("n1", now + INTERVAL), Eviction::Now);
+        let mut zones = zones_with_nodes(8, 2, now);
+        assert_eq!(zones.request_eviction("n0", now), EvictionDecision::Now);
+        assert_eq!(zones.request_eviction("n0", now), EvictionDecision::Now, "its write failed");
+        assert_eq!(zones.request_eviction("n1", now + EVICTION_INTERVAL), EvictionDecision::Now);
     }
 
     #[test]
     fn nothing_is_evicted_while_no_node_is_ready() {
         let now = Instant::now();
-        let mut zones = zones(3, 0, now);
-        let silent = node("a", false);
-        zones.update("elsewhere", None, now, GRACE);
+        let mut zones = zones_with_nodes(3, 0, now);
+        let silent = node_in_zone("a", false);
+        zones.update_node("elsewhere", None, now, GRACE);
         for name in ["n0", "n1"] {
-            zones.update(name, Some(&silent), now, GRACE);
+            zones.update_node(name, Some(&silent), now, GRACE);
         }
-        assert_eq!(zones.take_turn("n0", now), Eviction::Now);
-        let mut concerned = zones.update("n2", Some(&silent), now, GRACE);
-        concerned.sort();
-        assert_eq!(concerned, ["n0", "n1", "n2"], "they lose their taints");
-        assert_eq!(zones.take_turn("n0", now), Eviction::Off);
+        assert_eq!(zones.request_eviction("n0", now), EvictionDecision::Now);
+        let mut needs_pass = zones.update_node("n2", Some(&silent), now, GRACE);
+        needs_pass.sort();
+        assert_eq!(needs_pass, ["n0", "n1", "n2"], "they lose their taints");
+        assert_eq!(zones.request_eviction("n0", now), EvictionDecision::Off);
 
         let later = now + Duration::from_secs(600);
-        assert_eq!(zones.update("n1", Some(&node("a", true)), later, GRACE).len(), 2);
-        assert_eq!(zones.take_turn("n0", later), Eviction::In(GRACE), "time to come back");
-        assert_eq!(zones.take_turn("n0", later + GRACE), Eviction::Now);
+        assert_eq!(zones.update_node("n1", Some(&node_in_zone("a", true)), later, GRACE).len(), 2);
+        assert_eq!(
+            zones.request_eviction("n0", later),
+            EvictionDecision::In(GRACE),
+            "time to come back"
+        );
+        assert_eq!(zones.request_eviction("n0", later + GRACE), EvictionDecision::Now);
     }
 
     #[test]
     fn an_excluded_node_does_not_count_but_evicts() {
         let now = Instant::now();
-        for (ready, expected) in [(true, Eviction::Off), (false, Eviction::Now)] {
-            let mut excluded = node("", ready);
-            excluded.metadata.labels = testing::labels(&[(EXCLUDED, "")]);
-            let mut zones = zones(usize::from(!ready), 1, now);
-            zones.update("elsewhere", Some(&excluded), now, GRACE);
-            assert_eq!(zones.take_turn("elsewhere", now), expected);
+        for (ready, expected) in [(true, EvictionDecision::Off), (false, EvictionDecision::Now)] {
+            let mut excluded = node_in_zone("", ready);
+            excluded.metadata.labels = testing::labels(&[(EXCLUDE_DISRUPTION_LABEL, "")]);
+            let mut zones = zones_with_nodes(usize::from(!ready), 1, now);
+            zones.update_node("elsewhere", Some(&excluded), now, GRACE);
+            assert_eq!(zones.request_eviction("elsewhere", now), expected);
         }
     }
 }

@@ -13,19 +13,19 @@ use crate::framework::cache::Cache;
 use crate::framework::meta::Key;
 
 /// Time after which all kinds are counted again without a change, as upstream.
-const RESYNC: Duration = Duration::from_secs(300);
+const FULL_RECOUNT_INTERVAL: Duration = Duration::from_secs(300);
 
 /// Shortest time between two counts of one quota.
-const INTERVAL: Duration = Duration::from_secs(1);
+const MIN_RECOUNT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The kinds that a pass has to count.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Due {
+pub(super) enum KindsToCount {
     All,
     Only(BTreeSet<Kind>),
 }
 
-impl Due {
+impl KindsToCount {
     pub(super) fn includes(&self, kind: &Kind) -> bool {
         match self {
             Self::All => true,
@@ -36,93 +36,108 @@ impl Due {
 
 /// Cheap to clone.
 #[derive(Clone)]
-pub(super) struct Changes {
+pub(super) struct QuotaChangeTracker {
     quotas: Cache<ResourceQuota>,
     /// A quota that was never counted has no entry.
-    counted: Arc<Mutex<HashMap<Key, Counted>>>,
+    counted: Arc<Mutex<HashMap<Key, LastCount>>>,
 }
 
-struct Counted {
-    at: Instant,
-    all_at: Instant,
-    due: Due,
+struct LastCount {
+    counted_at: Instant,
+    all_counted_at: Instant,
+    due: KindsToCount,
 }
 
-impl Changes {
+impl QuotaChangeTracker {
     pub(super) fn new(quotas: Cache<ResourceQuota>) -> Self {
         Self { quotas, counted: Arc::default() }
     }
 
     /// Notes a change of a quota, and returns the quota if it needs a pass.
-    pub(super) fn of_quota(
+    pub(super) fn record_quota_change(
         &self,
         old: Option<&ResourceQuota>,
         new: Option<&ResourceQuota>,
     ) -> Option<Key> {
         let Some(new) = new else {
-            self.forget(&Key::of(&old?.metadata));
+            self.forget_quota(&Key::of(&old?.metadata));
             return None;
         };
         if old.is_some_and(|old| old.spec == new.spec && old.metadata.uid == new.metadata.uid) {
             return None;
         }
         let key = Key::of(&new.metadata);
-        self.add(&key, Due::All);
+        self.add_kinds_to_count(&key, KindsToCount::All);
         Some(key)
     }
 
     /// Notes a change of an object, and returns the quotas that count it.
-    pub(super) fn of_object(&self, group: &str, plural: &str, namespace: &str) -> Vec<Key> {
+    pub(super) fn record_object_change(
+        &self,
+        group: &str,
+        plural: &str,
+        namespace: &str,
+    ) -> Vec<Key> {
         if namespace.is_empty() {
             return Vec::new();
         }
         let kind = (group.to_owned(), plural.to_owned());
         let mut quotas = self.quotas.in_namespace(namespace);
-        quotas.retain(|quota| counts(quota, &kind));
+        quotas.retain(|quota| quota_counts_kind(quota, &kind));
         let keys: Vec<Key> = quotas.iter().map(|quota| Key::of(&quota.metadata)).collect();
         for key in &keys {
-            self.add(key, Due::Only([kind.clone()].into()));
+            self.add_kinds_to_count(key, KindsToCount::Only([kind.clone()].into()));
         }
         keys
     }
 
     /// Adds work to the quota's next pass.
-    pub(super) fn add(&self, key: &Key, more: Due) {
+    pub(super) fn add_kinds_to_count(&self, key: &Key, more: KindsToCount) {
         match (self.counted.lock().get_mut(key).map(|counted| &mut counted.due), more) {
-            (Some(Due::Only(kinds)), Due::Only(more)) => kinds.extend(more),
-            (Some(due), _) => *due = Due::All,
+            (Some(KindsToCount::Only(kinds)), KindsToCount::Only(more)) => kinds.extend(more),
+            (Some(due), _) => *due = KindsToCount::All,
             (None, _) => {}
         }
     }
 
     /// Hands out the work of a pass, or fails with the time until the next one may run.
-    pub(super) fn take(&self, key: &Key) -> Result<Due, Duration> {
+    pub(super) fn take_kinds_to_count(&self, key: &Key) -> Result<KindsToCount, Duration> {
         let mut counted = self.counted.lock();
         let now = Instant::now();
         let (due, all_at) = match counted.get_mut(key) {
-            Some(last) if last.at.elapsed() < INTERVAL => {
-                return Err(INTERVAL.saturating_sub(last.at.elapsed()));
+            Some(last) if last.counted_at.elapsed() < MIN_RECOUNT_INTERVAL => {
+                return Err(MIN_RECOUNT_INTERVAL.saturating_sub(last.counted_at.elapsed()));
             }
-            Some(last) if last.due != Due::All && last.all_at.elapsed() < RESYNC => {
-                (std::mem::replace(&mut last.due, Due::All), last.all_at)
+            Some(last)
+                if last.due != KindsToCount::All
+                    && last.all_counted_at.elapsed() < FULL_RECOUNT_INTERVAL =>
+            {
+                (std::mem::replace(&mut last.due, KindsToCount::All), last.all_counted_at)
             }
-            _ => (Due::All, now),
+            _ => (KindsToCount::All, now),
         };
-        counted.insert(key.clone(), Counted { at: now, all_at, due: Due::Only(BTreeSet::new()) });
+        counted.insert(
+            key.clone(),
+            LastCount {
+                counted_at: now,
+                all_counted_at: all_at,
+                due: KindsToCount::Only(BTreeSet::new()),
+            },
+        );
         Ok(due)
     }
 
-    pub(super) fn until_all_are_due(&self, key: &Key) -> Duration {
-        let age = self.counted.lock().get(key).map(|counted| counted.all_at.elapsed());
-        RESYNC.saturating_sub(age.unwrap_or_default())
+    pub(super) fn time_until_full_recount(&self, key: &Key) -> Duration {
+        let age = self.counted.lock().get(key).map(|counted| counted.all_counted_at.elapsed());
+        FULL_RECOUNT_INTERVAL.saturating_sub(age.unwrap_or_default())
     }
 
-    pub(super) fn forget(&self, key: &Key) {
+    pub(super) fn forget_quota(&self, key: &Key) {
         self.counted.lock().remove(key);
     }
 }
 
-fn counts(quota: &ResourceQuota, kind: &Kind) -> bool {
+fn quota_counts_kind(quota: &ResourceQuota, kind: &Kind) -> bool {
     let hard = quota.spec.as_ref().and_then(|spec| spec.hard.as_ref());
     hard.into_iter().flatten().any(|(name, _)| quota::kind_of(name).as_ref() == Some(kind))
 }
@@ -137,34 +152,38 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn all_kinds_are_due_for_a_new_spec_and_every_five_minutes() {
-        let changes = Changes::new(Caches::new().resource_quotas);
+        let changes = QuotaChangeTracker::new(Caches::new().resource_quotas);
         let quota = |pods: &str| ResourceQuota {
             metadata: testing::meta("q"),
             spec: serde_json::from_value(json!({"hard": {"pods": pods, "secrets": "1"}})).unwrap(),
             status: None,
         };
         changes.quotas.apply(quota("1"));
-        let key = changes.of_quota(None, Some(&quota("1"))).unwrap();
+        let key = changes.record_quota_change(None, Some(&quota("1"))).unwrap();
         let after = async |wait| {
             tokio::time::advance(wait).await;
-            changes.take(&key)
+            changes.take_kinds_to_count(&key)
         };
-        let only = |plural: &str| Ok(Due::Only([(String::new(), plural.to_owned())].into()));
-        assert_eq!(after(Duration::ZERO).await, Ok(Due::All));
+        let only =
+            |plural: &str| Ok(KindsToCount::Only([(String::new(), plural.to_owned())].into()));
+        assert_eq!(after(Duration::ZERO).await, Ok(KindsToCount::All));
 
-        changes.of_object("", "secrets", "default");
-        assert_eq!(changes.of_quota(Some(&quota("1")), Some(&quota("1"))), None);
-        assert_eq!(after(INTERVAL / 4).await, Err(INTERVAL * 3 / 4));
-        assert_eq!(after(RESYNC / 2).await, only("secrets"));
-        changes.of_object("", "pods", "default");
-        assert_eq!(after(INTERVAL).await, only("pods"));
-        assert!(changes.until_all_are_due(&key) < RESYNC / 2, "small counts do not put it off");
-        assert_eq!(after(changes.until_all_are_due(&key)).await, Ok(Due::All));
+        changes.record_object_change("", "secrets", "default");
+        assert_eq!(changes.record_quota_change(Some(&quota("1")), Some(&quota("1"))), None);
+        assert_eq!(after(MIN_RECOUNT_INTERVAL / 4).await, Err(MIN_RECOUNT_INTERVAL * 3 / 4));
+        assert_eq!(after(FULL_RECOUNT_INTERVAL / 2).await, only("secrets"));
+        changes.record_object_change("", "pods", "default");
+        assert_eq!(after(MIN_RECOUNT_INTERVAL).await, only("pods"));
+        assert!(
+            changes.time_until_full_recount(&key) < FULL_RECOUNT_INTERVAL / 2,
+            "small counts do not put it off"
+        );
+        assert_eq!(after(changes.time_until_full_recount(&key)).await, Ok(KindsToCount::All));
 
-        changes.of_quota(Some(&quota("1")), Some(&quota("2")));
-        changes.of_object("", "pods", "default");
-        assert_eq!(after(INTERVAL).await, Ok(Due::All));
-        changes.of_quota(Some(&quota("2")), None);
+        changes.record_quota_change(Some(&quota("1")), Some(&quota("2")));
+        changes.record_object_change("", "pods", "default");
+        assert_eq!(after(MIN_RECOUNT_INTERVAL).await, Ok(KindsToCount::All));
+        changes.record_quota_change(Some(&quota("2")), None);
         assert!(changes.counted.lock().is_empty());
     }
 }

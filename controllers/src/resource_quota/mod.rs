@@ -32,9 +32,9 @@ use skiff_api::catalogue;
 use skiff_api::quota::{self, Usage};
 use tokio::sync::OnceCell;
 
-use self::changes::{Changes, Due};
+use self::changes::{KindsToCount, QuotaChangeTracker};
 use crate::framework::context::Context;
-use crate::framework::discovery::{Discovered, discover};
+use crate::framework::discovery::{DiscoveredResources, discover_resources};
 use crate::framework::error::{Doing, Error, ignore_not_found};
 use crate::framework::meta::{self, Key};
 use crate::framework::pods;
@@ -42,66 +42,68 @@ use crate::framework::queue::Queue;
 use crate::framework::runner::{Controller, Next};
 
 /// Number of objects per page of a list.
-const PAGE: u32 = 500;
+const PAGE_SIZE: u32 = 500;
 
 /// Callback for every deleted object: group and plural name of its kind, and its
 /// namespace.
-pub(crate) type Deleted = Arc<dyn Fn(&str, &str, &str) + Send + Sync>;
+pub(crate) type DeletionCallback = Arc<dyn Fn(&str, &str, &str) + Send + Sync>;
 
-pub(crate) struct ResourceQuotas {
+pub(crate) struct ResourceQuotaController {
     context: Context,
-    changes: Changes,
+    changes: QuotaChangeTracker,
 }
 
-impl ResourceQuotas {
+impl ResourceQuotaController {
     /// The controller and the queue that the caches feed.
     pub(crate) fn new(context: &Context) -> (Arc<Self>, Queue<Key>) {
         let queue = Queue::new();
         let caches = &context.caches;
-        let changes = Changes::new(caches.resource_quotas.clone());
-        let noted = changes.clone();
+        let changes = QuotaChangeTracker::new(caches.resource_quotas.clone());
+        let tracker = changes.clone();
         queue.watches(&caches.resource_quotas, move |old, new| {
-            noted.of_quota(old.map(Arc::as_ref), new.map(Arc::as_ref))
+            tracker.record_quota_change(old.map(Arc::as_ref), new.map(Arc::as_ref))
         });
-        let noted = changes.clone();
+        let tracker = changes.clone();
         queue.watches(&caches.pods, move |old, new| match (old, new) {
             (Some(old), Some(new)) if needs_recount(old, new) => {
-                noted.of_object("", "pods", meta::namespace(&new.metadata))
+                tracker.record_object_change("", "pods", meta::namespace(&new.metadata))
             }
             _ => Vec::new(),
         });
-        let noted = changes.clone();
+        let tracker = changes.clone();
         queue.watches(&caches.services, move |old, new| match (old, new) {
-            (Some(old), Some(new)) if ports(old) != ports(new) => {
-                noted.of_object("", "services", meta::namespace(&new.metadata))
+            (Some(old), Some(new)) if type_and_port_count(old) != type_and_port_count(new) => {
+                tracker.record_object_change("", "services", meta::namespace(&new.metadata))
             }
             _ => Vec::new(),
         });
-        let noted = changes.clone();
+        let tracker = changes.clone();
         queue.watches(&caches.claims, move |old, new| match (old, new) {
-            (Some(old), Some(new)) if old.spec != new.spec || old.status != new.status => {
-                noted.of_object("", "persistentvolumeclaims", meta::namespace(&new.metadata))
-            }
+            (Some(old), Some(new)) if old.spec != new.spec || old.status != new.status => tracker
+                .record_object_change("", "persistentvolumeclaims", meta::namespace(&new.metadata)),
             _ => Vec::new(),
         });
         (Arc::new(Self { context: context.clone(), changes }), queue)
     }
 
     /// A callback that queues the quotas which count a deleted object.
-    pub(crate) fn on_deletion(&self, queue: &Queue<Key>) -> Deleted {
+    pub(crate) fn deletion_callback(&self, queue: &Queue<Key>) -> DeletionCallback {
         let queue = queue.clone();
         let changes = self.changes.clone();
         Arc::new(move |group, plural, namespace| {
-            changes.of_object(group, plural, namespace).into_iter().for_each(|key| queue.add(key));
+            changes
+                .record_object_change(group, plural, namespace)
+                .into_iter()
+                .for_each(|key| queue.add(key));
         })
     }
 
     /// The resource under which a kind is served now. Only built-in kinds never change.
     /// `discovered` keeps the server's answer for the other kinds of a pass.
-    async fn resolve(
+    async fn resolve_api_resource(
         &self,
         (group, plural): &quota::Kind,
-        discovered: &OnceCell<Discovered>,
+        discovered: &OnceCell<DiscoveredResources>,
     ) -> Result<Option<ApiResource>, Error> {
         let mut built_in =
             catalogue::all().filter(|kind| kind.legacy.is_none() && kind.is_stored());
@@ -109,29 +111,33 @@ impl ResourceQuotas {
             let name = GroupVersionKind::gvk(group, kind.version, kind.kind);
             return Ok(kind.namespaced.then(|| ApiResource::from_gvk_with_plural(&name, plural)));
         }
-        let discovered = discovered.get_or_try_init(|| discover(&self.context.client)).await;
+        let discovered =
+            discovered.get_or_try_init(|| discover_resources(&self.context.client)).await;
         let served = &discovered.doing(|| "discover what quotas count".to_owned())?.served;
-        let found = served.iter().find(|kind| kind.namespaced && kind.is(group, plural));
+        let found =
+            served.iter().find(|kind| kind.namespaced && kind.has_group_and_plural(group, plural));
         Ok(found.map(|kind| kind.resource.clone()))
     }
 
     /// Usage of the objects of one kind. `hard` is the part of the quota that
     /// concerns this kind.
-    async fn count(
+    async fn count_usage_of_kind(
         &self,
         namespace: &str,
         spec: &Value,
         hard: &Usage,
         kind: &quota::Kind,
-        discovered: &OnceCell<Discovered>,
+        discovered: &OnceCell<DiscoveredResources>,
         now: Timestamp,
     ) -> Result<Usage, Error> {
-        let Some(resource) = self.resolve(kind, discovered).await? else { return Ok(Usage::new()) };
+        let Some(resource) = self.resolve_api_resource(kind, discovered).await? else {
+            return Ok(Usage::new());
+        };
         let api: Api<DynamicObject> =
             Api::namespaced_with(self.context.client.clone(), namespace, &resource);
         let doing = || format!("list {} in {namespace}", resource.plural);
         let mut used = Usage::new();
-        let mut page = ListParams::default().limit(PAGE);
+        let mut page = ListParams::default().limit(PAGE_SIZE);
         loop {
             let (objects, next): (Vec<Value>, _) = if quota::reads_content(&kind.0, &kind.1) {
                 let list = api.list(&page).await.doing(doing)?;
@@ -152,12 +158,12 @@ impl ResourceQuotas {
     }
 
     /// Counts the kinds that are due, and writes the status.
-    async fn recount(&self, key: &Key, due: &Due) -> Result<Next, Error> {
+    async fn recount_and_write_status(&self, key: &Key, due: &KindsToCount) -> Result<Next, Error> {
         let api: Api<ResourceQuota> = Api::namespaced(self.context.client.clone(), &key.namespace);
         let quota = ignore_not_found(api.get(&key.name).await)
             .doing(|| format!("get resource quota {key}"))?;
         let Some(mut quota) = quota else {
-            self.changes.forget(key);
+            self.changes.forget_quota(key);
             return Ok(Next::OnChange);
         };
         let unreadable = |err| Error::Invalid(format!("cannot read resource quota {key}: {err}"));
@@ -166,61 +172,67 @@ impl ResourceQuotas {
         let now = meta::now();
         let observed = serde_json::to_value(&quota.status).map_err(unreadable)?;
         // The cache may not have the new limits yet.
-        let is_new = quota::parse(&observed["hard"]) != hard;
+        let has_new_limits = quota::parse(&observed["hard"]) != hard;
         let mut used = quota::parse(&observed["used"]);
         used.retain(|name, _| hard.contains_key(name) && quota::kind_of(name).is_some());
         let mut outcome = Ok(());
         let discovered = OnceCell::new();
-        for kind in quota::kinds(&hard).iter().filter(|kind| is_new || due.includes(kind)) {
-            let own = quota::relevant(&hard, &kind.0, &kind.1);
-            match self.count(&key.namespace, &spec, &own, kind, &discovered, now).await {
+        for kind in quota::kinds(&hard).iter().filter(|kind| has_new_limits || due.includes(kind)) {
+            let kind_limits = quota::relevant(&hard, &kind.0, &kind.1);
+            match self
+                .count_usage_of_kind(&key.namespace, &spec, &kind_limits, kind, &discovered, now)
+                .await
+            {
                 Ok(counted) => {
-                    used.retain(|name, _| !own.contains_key(name));
+                    used.retain(|name, _| !kind_limits.contains_key(name));
                     used.extend(counted);
                 }
                 // A kind that cannot be listed keeps its numbers, and holds up no other.
                 Err(err) => outcome = Err(err),
             }
         }
-        if !is_reported(&observed, &hard, &used) {
+        if !is_status_up_to_date(&observed, &hard, &used) {
             let status = json!({ "hard": spec["hard"], "used": quota::render(&used) });
             quota.status = skiff_codec::decode(&status).map_err(unreadable)?;
             self.context.write_status("resource quota", key, &quota).await?;
         }
-        outcome.map(|()| Next::After(self.changes.until_all_are_due(key)))
+        outcome.map(|()| Next::After(self.changes.time_until_full_recount(key)))
     }
 }
 
-impl Controller for ResourceQuotas {
+impl Controller for ResourceQuotaController {
     type Key = Key;
     const NAME: &'static str = "resource-quota";
 
     async fn pass(&self, key: &Key) -> Result<Next, Error> {
-        match self.changes.take(key) {
-            Ok(due) => self.recount(key, &due).await.inspect_err(|_| self.changes.add(key, due)),
-            Err(rest) => Ok(Next::After(rest)),
+        match self.changes.take_kinds_to_count(key) {
+            Ok(due) => self
+                .recount_and_write_status(key, &due)
+                .await
+                .inspect_err(|_| self.changes.add_kinds_to_count(key, due)),
+            Err(delay) => Ok(Next::After(delay)),
         }
     }
 }
 
 /// Whether the status has these values already, in any spelling.
-fn is_reported(status: &Value, hard: &Usage, used: &Usage) -> bool {
+fn is_status_up_to_date(status: &Value, hard: &Usage, used: &Usage) -> bool {
     quota::parse(&status["hard"]) == *hard && quota::parse(&status["used"]) == *used
 }
 
 /// Whether the pod has ended, was resized, or has moved to the scope `Terminating`.
 fn needs_recount(old: &Pod, new: &Pod) -> bool {
-    fn actual(pod: &Pod) -> impl Iterator<Item = &ResourceRequirements> {
+    fn actual_resources(pod: &Pod) -> impl Iterator<Item = &ResourceRequirements> {
         let main = pod.status.iter().flat_map(|status| status.container_statuses.iter().flatten());
         main.chain(pods::sidecar_statuses(pod)).filter_map(|status| status.resources.as_ref())
     }
     pods::is_terminal(old) != pods::is_terminal(new)
         || old.metadata.generation != new.metadata.generation
-        || actual(old).zip(actual(new)).any(|(old, new)| old != new)
+        || actual_resources(old).zip(actual_resources(new)).any(|(old, new)| old != new)
 }
 
 /// The parts of a service that quotas count.
-fn ports(service: &Service) -> Option<(Option<&str>, usize)> {
+fn type_and_port_count(service: &Service) -> Option<(Option<&str>, usize)> {
     let spec = service.spec.as_ref()?;
     Some((spec.type_.as_deref(), spec.ports.as_ref().map_or(0, Vec::len)))
 }
@@ -234,15 +246,15 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn deletions_queue_the_quotas_that_count_the_kind_and_outlast_a_failure() {
-        let context = testing::context(testing::server([500]).0);
-        let (controller, queue) = ResourceQuotas::new(&context);
+        let context = testing::context(testing::fake_server([500]).0);
+        let (controller, queue) = ResourceQuotaController::new(&context);
         let mut quota = ResourceQuota { metadata: testing::meta("q"), ..ResourceQuota::default() };
         quota.spec = serde_json::from_value(json!({ "hard": { "requests.cpu": "1" } })).unwrap();
         context.caches.resource_quotas.apply(quota);
         let key = queue.next().await;
-        assert_eq!(controller.changes.take(&key), Ok(Due::All));
-        queue.done(&key);
-        let deleted = controller.on_deletion(&queue);
+        assert_eq!(controller.changes.take_kinds_to_count(&key), Ok(KindsToCount::All));
+        queue.finish_pass(&key);
+        let deleted = controller.deletion_callback(&queue);
         let queued = async || tokio::time::timeout(Duration::ZERO, queue.next()).await.is_ok();
         deleted("", "configmaps", "default");
         deleted("apps", "pods", "default");
@@ -256,8 +268,8 @@ mod tests {
         let failure = controller.pass(&key).await.unwrap_err();
         assert_eq!(failure.to_string(), format!("get resource quota {key}"));
         tokio::time::advance(second).await;
-        let pods = Due::Only([(String::new(), "pods".to_owned())].into());
-        assert_eq!(controller.changes.take(&key), Ok(pods));
+        let pods = KindsToCount::Only([(String::new(), "pods".to_owned())].into());
+        assert_eq!(controller.changes.take_kinds_to_count(&key), Ok(pods));
     }
 
     #[test]
@@ -269,7 +281,7 @@ mod tests {
             json!({ "pods": "2", "memory": "1024Mi" }),
             json!({ "pods": "1", "memory": "0.5Gi" }),
         );
-        assert!(is_reported(&same, &hard, &used));
+        assert!(is_status_up_to_date(&same, &hard, &used));
         let cases = [
             ("nothing yet", Value::Null),
             ("another limit", status(json!({ "pods": "2" }), same["used"].clone())),
@@ -277,7 +289,7 @@ mod tests {
             ("too little", status(same["hard"].clone(), json!({ "pods": "1" }))),
         ];
         for (name, status) in cases {
-            assert!(!is_reported(&status, &hard, &used), "{name}");
+            assert!(!is_status_up_to_date(&status, &hard, &used), "{name}");
         }
     }
 }

@@ -18,17 +18,17 @@ use skiff_client::Api;
 use tokio::sync::Semaphore;
 use tracing::info;
 
-use super::bound::{self, Reclaim};
+use super::bound::{self, ReclaimAction};
 use super::claim;
-use super::local::{self, Local};
+use super::local::{self, LocalProvisioner};
 use super::prepare::plan::{is_unfinished, source_claim};
 use super::shared::nas;
-use super::{claim_phase, claim_uid, volume_name, volume_phase};
+use super::{bound_claim_uid, claim_phase, volume_name, volume_phase};
 use crate::framework::cache::Cache;
 use crate::framework::context::Context;
 use crate::framework::error::{Doing, Error, ignore_not_found};
 use crate::framework::events::{Notice, Severity};
-use crate::framework::indexes::{by_claim, claim_key};
+use crate::framework::indexes::{claim_key, claim_ref_term};
 use crate::framework::meta::{self, Key};
 use crate::framework::queue::Queue;
 use crate::framework::runner::{Controller, Next};
@@ -40,40 +40,40 @@ const BETA_PROVISIONER: &str = "volume.beta.kubernetes.io/storage-provisioner";
 /// Annotation by a resizer: the size of a file system that a node has yet to expand.
 const PRE_RESIZE_CAPACITY: &str = "volume.alpha.kubernetes.io/pre-resize-capacity";
 /// Number of passes that may wait for a deletion or for a NAS. New claims need passes too.
-const DELETIONS: usize = 12;
+const MAX_SLOW_OPERATIONS: usize = 12;
 
 /// Subject of a pass.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub(crate) enum Task {
+pub(crate) enum BinderTask {
     Claim(Key),
     Volume(Key),
 }
 
-fn volume_tasks(volumes: &[Arc<PersistentVolume>]) -> Vec<Task> {
-    volumes.iter().map(|volume| Task::Volume(Key::of(&volume.metadata))).collect()
+fn volume_tasks(volumes: &[Arc<PersistentVolume>]) -> Vec<BinderTask> {
+    volumes.iter().map(|volume| BinderTask::Volume(Key::of(&volume.metadata))).collect()
 }
 
-fn claim_tasks(
+fn tasks_for_matching_claims(
     claims: &Cache<PersistentVolumeClaim>,
-    concerned: impl Fn(&PersistentVolumeClaim) -> bool,
-) -> Vec<Task> {
+    matches: impl Fn(&PersistentVolumeClaim) -> bool,
+) -> Vec<BinderTask> {
     let mut claims = claims.all();
-    claims.retain(|claim| concerned(claim));
-    claims.iter().map(|claim| Task::Claim(Key::of(&claim.metadata))).collect()
+    claims.retain(|claim| matches(claim));
+    claims.iter().map(|claim| BinderTask::Claim(Key::of(&claim.metadata))).collect()
 }
 
 /// The PersistentVolume controller.
 pub(crate) struct VolumeBinder {
     context: Context,
-    local: Local,
-    deletions: Semaphore,
+    local: LocalProvisioner,
+    slow_operations: Semaphore,
     /// Otherwise another program binds and releases, and this is its external provisioner.
     binds: bool,
 }
 
 impl VolumeBinder {
     /// The controller and the queue that the caches feed.
-    pub(crate) fn new(context: &Context, binds: bool) -> (Arc<Self>, Queue<Task>) {
+    pub(crate) fn new(context: &Context, binds: bool) -> (Arc<Self>, Queue<BinderTask>) {
         let queue = Queue::new();
         let caches = &context.caches;
         let volumes = caches.volumes.clone();
@@ -81,25 +81,27 @@ impl VolumeBinder {
         queue.watches(&caches.claims, move |old, new| {
             let Some(claim) = new.or(old) else { return Vec::new() };
             let key = Key::of(&claim.metadata);
-            let mut tasks = volume_tasks(&volumes.indexed(&by_claim(&key)));
+            let mut tasks = volume_tasks(&volumes.by_index_term(&claim_ref_term(&key)));
             // Its clones wait until it is bound.
             if old.is_some_and(|old| claim_phase(old) != claim_phase(claim)) {
-                tasks.extend(claim_tasks(&claims, |one| source_claim(one).as_ref() == Some(&key)));
+                tasks.extend(tasks_for_matching_claims(&claims, |other| {
+                    source_claim(other).as_ref() == Some(&key)
+                }));
             }
-            tasks.push(Task::Claim(key));
+            tasks.push(BinderTask::Claim(key));
             tasks
         });
         let claims = caches.claims.clone();
         queue.watches(&caches.volumes, move |old, new| {
             let mut tasks = Vec::new();
             for volume in old.into_iter().chain(new) {
-                tasks.push(Task::Volume(Key::of(&volume.metadata)));
-                tasks.extend(claim_key(volume).map(Task::Claim));
+                tasks.push(BinderTask::Volume(Key::of(&volume.metadata)));
+                tasks.extend(claim_key(volume).map(BinderTask::Claim));
             }
             // An unbound claim may wait for a free volume. A claim may have lost a
             // deleted one.
-            if new.is_none_or(|volume| claim_uid(volume).is_none()) {
-                tasks.extend(claim_tasks(&claims, |claim| {
+            if new.is_none_or(|volume| bound_claim_uid(volume).is_none()) {
+                tasks.extend(tasks_for_matching_claims(&claims, |claim| {
                     claim_phase(claim) != Some("Bound")
                         || old.is_some_and(|old| volume_name(claim) == old.metadata.name.as_deref())
                 }));
@@ -109,31 +111,37 @@ impl VolumeBinder {
         let claims = caches.claims.clone();
         queue.watches(&caches.storage_classes, move |old, new| {
             let name = new.or(old).map(|class| meta::name(&class.metadata));
-            claim_tasks(&claims, |claim| {
+            tasks_for_matching_claims(&claims, |claim| {
                 // A claim that names no class may get this one by default.
                 claim_phase(claim) != Some("Bound")
-                    && class_of_claim(claim).is_none_or(|own| Some(own) == name)
+                    && class_of_claim(claim).is_none_or(|class| Some(class) == name)
             })
         });
         let volumes = caches.volumes.clone();
         queue.watches(&caches.nodes, move |old, new| {
             // Now the directories of released volumes can be deleted, or are gone.
-            let back =
+            let is_ready_again_or_deleted =
                 new.is_none_or(|node| is_ready(node) && !old.is_some_and(|old| is_ready(old)));
-            let mut released = if back { volumes.all() } else { Vec::new() };
+            let mut released = if is_ready_again_or_deleted { volumes.all() } else { Vec::new() };
             released.retain(|volume| bound::is_released(volume));
             volume_tasks(&released)
         });
-        let local = Local::new(context);
-        let deletions = Semaphore::new(DELETIONS);
-        (Arc::new(Self { context: context.clone(), local, deletions, binds }), queue)
+        let local = LocalProvisioner::new(context);
+        let slow_operations = Semaphore::new(MAX_SLOW_OPERATIONS);
+        (Arc::new(Self { context: context.clone(), local, slow_operations, binds }), queue)
     }
 
-    fn record<K: Resource<DynamicType = ()>>(&self, object: &K, notice: Notice) {
-        self.context.record(COMPONENT, object, notice.severity, notice.reason, notice.message);
+    fn record_event<K: Resource<DynamicType = ()>>(&self, object: &K, notice: Notice) {
+        self.context.record_event(
+            COMPONENT,
+            object,
+            notice.severity,
+            notice.reason,
+            notice.message,
+        );
     }
 
-    async fn claim(&self, claim: &PersistentVolumeClaim) -> Result<Next, Error> {
+    async fn reconcile_claim(&self, claim: &PersistentVolumeClaim) -> Result<Next, Error> {
         // A claim that is being deleted gets no new volume, but keeps the one that pods use.
         let is_bound = meta::annotation(&claim.metadata, BIND_COMPLETED).is_some();
         if meta::is_deleting(&claim.metadata) && !is_bound {
@@ -146,82 +154,85 @@ impl VolumeBinder {
         let volumes: Vec<&PersistentVolume> = volumes.iter().map(AsRef::as_ref).collect();
         let classes = caches.storage_classes.all();
         let default = default_class(classes.iter().map(|class| &class.metadata));
-        let plan = claim::plan(claim, &volumes, class.as_deref(), default);
-        let is_asked = meta::annotation(&claim.metadata, PROVISIONER).is_some_and(is_built_in);
-        if !(self.binds || is_asked && matches!(plan, claim::Plan::Provision)) {
+        let plan = claim::plan_claim(claim, &volumes, class.as_deref(), default);
+        let requests_built_in_provisioner =
+            meta::annotation(&claim.metadata, PROVISIONER).is_some_and(is_built_in);
+        let must_provision =
+            requests_built_in_provisioner && matches!(plan, claim::ClaimPlan::Provision);
+        if !(self.binds || must_provision) {
             return Ok(Next::OnChange);
         }
         match plan {
-            claim::Plan::Bind(name) => {
+            claim::ClaimPlan::Bind(name) => {
                 let volume = caches.volumes.get(&Key::new("", &name));
                 if let Some(volume) = volume.filter(|volume| !is_unfinished(volume)) {
-                    self.bind(claim, &volume).await?;
+                    self.bind_claim_to_volume(claim, &volume).await?;
                 }
             }
-            claim::Plan::TakeClass(name) => {
+            claim::ClaimPlan::SetDefaultClass(name) => {
                 // The event of this write queues the next pass.
                 let patch = json!({"spec": {"storageClassName": name}});
                 self.context.patch(claim, patch, false).await?;
             }
-            claim::Plan::Provision => {
-                self.pending(claim).await?;
+            claim::ClaimPlan::Provision => {
+                self.ensure_claim_pending(claim).await?;
                 if let Some(class) = class {
-                    self.provision(claim, &class).await?;
+                    self.provision_volume(claim, &class).await?;
                 }
             }
-            claim::Plan::Wait(notice) => {
-                self.record(claim, notice);
-                self.pending(claim).await?;
+            claim::ClaimPlan::Wait(notice) => {
+                self.record_event(claim, notice);
+                self.ensure_claim_pending(claim).await?;
             }
-            claim::Plan::WaitQuietly => self.pending(claim).await?,
-            claim::Plan::Lost(notice) => {
+            claim::ClaimPlan::WaitQuietly => self.ensure_claim_pending(claim).await?,
+            claim::ClaimPlan::Lost(notice) => {
                 if claim_phase(claim) != Some("Lost") {
                     let status = json!({"phase": "Lost", "accessModes": null, "capacity": null});
-                    self.claim_status(claim, status).await?;
-                    self.record(claim, notice);
+                    self.patch_claim_status(claim, status).await?;
+                    self.record_event(claim, notice);
                 }
             }
         }
         Ok(Next::OnChange)
     }
 
-    async fn provision(
+    async fn provision_volume(
         &self,
         claim: &PersistentVolumeClaim,
         class: &StorageClass,
     ) -> Result<(), Error> {
-        let maker = class.provisioner.as_str();
-        if meta::annotation(&claim.metadata, PROVISIONER) != Some(maker) {
-            let annotations = json!({PROVISIONER: maker, BETA_PROVISIONER: maker});
+        let provisioner = class.provisioner.as_str();
+        if meta::annotation(&claim.metadata, PROVISIONER) != Some(provisioner) {
+            let annotations = json!({PROVISIONER: provisioner, BETA_PROVISIONER: provisioner});
             let patch = json!({"metadata": {"annotations": annotations}});
             self.context.patch(claim, patch, false).await?;
             // The event of this write queues the next pass.
             return Ok(());
         }
-        if is_built_in(maker) {
+        if is_built_in(provisioner) {
             let busy = |_| Error::Unfinished("the claim waits for other directories".into());
-            let is_slow = matches!(nas::of_class(class), Ok(Some(_)));
+            let is_slow = matches!(nas::server_and_path_of_class(class), Ok(Some(_)));
             let _permit =
-                is_slow.then(|| self.deletions.try_acquire()).transpose().map_err(busy)?;
+                is_slow.then(|| self.slow_operations.try_acquire()).transpose().map_err(busy)?;
             return self.local.provision(claim, class, self.binds).await;
         }
         let message = format!(
-            "Waiting for a volume to be created either by the external provisioner '{maker}' or \
+            "Waiting for a volume to be created either by the external provisioner '{provisioner}' or \
              manually by the system administrator. If volume creation is delayed, please verify \
              that the provisioner is running and correctly registered."
         );
-        self.record(claim, Notice::new(Severity::Normal, "ExternalProvisioning", message));
+        self.record_event(claim, Notice::new(Severity::Normal, "ExternalProvisioning", message));
         Ok(())
     }
 
     /// The four writes of a binding. Those that are done already are skipped.
-    async fn bind(
+    async fn bind_claim_to_volume(
         &self,
         claim: &PersistentVolumeClaim,
         volume: &PersistentVolume,
     ) -> Result<(), Error> {
         let mut volume = volume.clone();
-        if claim_uid(&volume) != claim.metadata.uid.as_deref() {
+        if bound_claim_uid(&volume) != claim.metadata.uid.as_deref() {
             let mut patch = json!({"spec": {"claimRef": meta::object_reference(claim)}});
             if volume.spec.as_ref().is_some_and(|spec| spec.claim_ref.is_none()) {
                 patch.put(&["metadata", "annotations"], json!({BOUND_BY_CONTROLLER: "yes"}));
@@ -229,7 +240,7 @@ impl VolumeBinder {
             volume = self.context.patch(&volume, patch, false).await?;
         }
         if volume_phase(&volume) != Some("Bound") {
-            volume = self.volume_phase(&volume, "Bound", "").await?;
+            volume = self.set_volume_phase(&volume, "Bound", "").await?;
         }
         let name = meta::name(&volume.metadata);
         let mut claim = claim.clone();
@@ -258,15 +269,15 @@ impl VolumeBinder {
             {
                 status.put(&["capacity", "storage"], size);
             }
-            self.claim_status(&claim, status).await?;
+            self.patch_claim_status(&claim, status).await?;
             info!(claim = %Key::of(&claim.metadata), volume = name, "bound");
         } else if claim.status.as_ref().and_then(|status| status.access_modes.as_ref()) != modes {
-            self.claim_status(&claim, json!({"accessModes": modes})).await?;
+            self.patch_claim_status(&claim, json!({"accessModes": modes})).await?;
         }
         Ok(())
     }
 
-    async fn volume(&self, volume: &PersistentVolume) -> Result<Next, Error> {
+    async fn reconcile_volume(&self, volume: &PersistentVolume) -> Result<Next, Error> {
         let claim = claim_key(volume).and_then(|key| self.context.caches.claims.get(&key));
         if let Some(finalizers) = local::plan_finalizers(volume) {
             // The event of this write queues the next pass.
@@ -274,76 +285,82 @@ impl VolumeBinder {
             self.context.patch(volume, patch, false).await?;
             return Ok(Next::OnChange);
         }
-        let plan = bound::plan(volume, claim.as_deref());
-        let is_ours = matches!(plan, bound::Plan::Release(Reclaim::DeleteDirectory));
-        if !(self.binds || is_ours && bound::is_released(volume)) {
+        let plan = bound::plan_volume(volume, claim.as_deref());
+        let deletes_directory =
+            matches!(plan, bound::VolumePlan::Release(ReclaimAction::DeleteDirectory));
+        let must_delete_directory = deletes_directory && bound::is_released(volume);
+        if !(self.binds || must_delete_directory) {
             return Ok(Next::OnChange);
         }
         match plan {
-            bound::Plan::Available => {
+            bound::VolumePlan::Available => {
                 if volume_phase(volume) != Some("Available") {
-                    self.volume_phase(volume, "Available", "").await?;
+                    self.set_volume_phase(volume, "Available", "").await?;
                 }
             }
-            bound::Plan::Bound => {
+            bound::VolumePlan::Bound => {
                 if volume_phase(volume) != Some("Bound") {
-                    self.volume_phase(volume, "Bound", "").await?;
+                    self.set_volume_phase(volume, "Bound", "").await?;
                 }
             }
             // The claim's pass was queued together with this one.
-            bound::Plan::LeaveToClaim => {}
-            bound::Plan::Unbind => {
+            bound::VolumePlan::LeaveToClaim => {}
+            bound::VolumePlan::Unbind => {
                 let mut patch = json!({"spec": {"claimRef": null}});
-                if bound::controller_bound_it(volume) {
+                if bound::is_bound_by_controller(volume) {
                     patch.put(&["metadata", "annotations"], json!({BOUND_BY_CONTROLLER: null}));
                 } else {
                     patch.put(&["spec", "claimRef"], json!({"uid": null, "resourceVersion": null}));
                 }
                 let volume = self.context.patch(volume, patch, false).await?;
-                self.volume_phase(&volume, "Available", "").await?;
+                self.set_volume_phase(&volume, "Available", "").await?;
             }
-            bound::Plan::Release(_) => return self.release(volume).await,
+            bound::VolumePlan::Release(_) => return self.release_volume(volume).await,
         }
         Ok(Next::OnChange)
     }
 
     /// Plans again with the server's objects, since a deleted directory does not come back:
     /// the caches may lag behind a new binding or a change of the policy.
-    async fn release(&self, cached: &PersistentVolume) -> Result<Next, Error> {
+    async fn release_volume(&self, cached: &PersistentVolume) -> Result<Next, Error> {
         let key = Key::of(&cached.metadata);
-        let live = self.live::<PersistentVolume>(&key).await?;
+        let live = self.fetch_from_server::<PersistentVolume>(&key).await?;
         let Some(mut volume) = live else { return Ok(Next::OnChange) };
         let claim = match claim_key(&volume) {
-            Some(claim) => self.live::<PersistentVolumeClaim>(&claim).await?,
+            Some(claim) => self.fetch_from_server::<PersistentVolumeClaim>(&claim).await?,
             None => None,
         };
-        let bound::Plan::Release(reclaim) = bound::plan(&volume, claim.as_ref()) else {
+        let bound::VolumePlan::Release(reclaim) = bound::plan_volume(&volume, claim.as_ref())
+        else {
             return Err(Error::Unfinished(format!("the caches lag behind volume {key}")));
         };
-        let is_fresh = self.local.fresh.lock().contains(&key.name);
-        if reclaim == Reclaim::DeleteDirectory
+        let is_fresh = self.local.newly_provisioned.lock().contains(&key.name);
+        if reclaim == ReclaimAction::DeleteDirectory
             && !is_fresh
             && bound::may_be_imported(&volume, claim.as_ref())
         {
-            return self.keep(&volume, claim.as_ref()).await.map(|()| Next::OnChange);
+            return self
+                .keep_files_of_unknown_claim(&volume, claim.as_ref())
+                .await
+                .map(|()| Next::OnChange);
         }
         if !bound::is_released(&volume) {
-            volume = self.volume_phase(&volume, "Released", "").await?;
+            volume = self.set_volume_phase(&volume, "Released", "").await?;
         }
         match reclaim {
-            Reclaim::Others | Reclaim::Retain => {}
+            ReclaimAction::LeaveToProvisioner | ReclaimAction::Retain => {}
             // The node's return queues the next pass.
-            Reclaim::DeleteDirectory if !self.local.may_delete(&volume) => {}
-            Reclaim::DeleteDirectory => {
+            ReclaimAction::DeleteDirectory if !self.local.can_delete_directory(&volume) => {}
+            ReclaimAction::DeleteDirectory => {
                 let busy = |_| Error::Unfinished(format!("volume {key} waits for other deletions"));
-                let _permit = self.deletions.try_acquire().map_err(busy)?;
-                if let Err(error) = self.local.delete(&volume).await {
+                let _permit = self.slow_operations.try_acquire().map_err(busy)?;
+                if let Err(error) = self.local.delete_volume(&volume).await {
                     let message = crate::framework::error::chain(&error);
-                    self.fail(&volume, "VolumeFailedDelete", &message).await?;
+                    self.mark_volume_failed(&volume, "VolumeFailedDelete", &message).await?;
                     return Err(error);
                 }
             }
-            Reclaim::Unable(why) => {
+            ReclaimAction::Unsupported(why) => {
                 let policy = volume.spec.as_ref();
                 let policy =
                     policy.and_then(|spec| spec.persistent_volume_reclaim_policy.as_deref());
@@ -351,17 +368,17 @@ impl VolumeBinder {
                     Some("Recycle") => "VolumeFailedRecycle",
                     _ => "VolumeFailedDelete",
                 };
-                self.fail(&volume, reason, why).await?;
+                self.mark_volume_failed(&volume, reason, why).await?;
             }
         }
         Ok(Next::OnChange)
     }
 
     /// Keeps the files of a volume whose claim is unknown, even if its object is deleted.
-    async fn keep(
+    async fn keep_files_of_unknown_claim(
         &self,
         volume: &PersistentVolume,
-        namesake: Option<&PersistentVolumeClaim>,
+        same_name_claim: Option<&PersistentVolumeClaim>,
     ) -> Result<(), Error> {
         if meta::is_deleting(&volume.metadata) {
             return self.local.remove_finalizer(volume).await;
@@ -373,14 +390,14 @@ impl VolumeBinder {
              bind it to the claim of that name with `skiffctl patch pv {name} -p '{patch}'`"
         );
         let notice = Notice::new(Severity::Warning, "ClaimUnknown", message);
-        if let Some(claim) = namesake {
-            self.record(claim, notice.clone());
+        if let Some(claim) = same_name_claim {
+            self.record_event(claim, notice.clone());
         }
-        self.record(volume, notice);
+        self.record_event(volume, notice);
         Ok(())
     }
 
-    async fn live<K: Resource<DynamicType = ()> + DeserializeOwned>(
+    async fn fetch_from_server<K: Resource<DynamicType = ()> + DeserializeOwned>(
         &self,
         key: &Key,
     ) -> Result<Option<K>, Error> {
@@ -388,27 +405,27 @@ impl VolumeBinder {
         ignore_not_found(api.get(&key.name).await).doing(|| format!("get {} {key}", K::kind(&())))
     }
 
-    async fn fail(
+    async fn mark_volume_failed(
         &self,
         volume: &PersistentVolume,
         reason: &'static str,
         message: &str,
     ) -> Result<(), Error> {
         if volume_phase(volume) != Some("Failed") {
-            self.volume_phase(volume, "Failed", message).await?;
+            self.set_volume_phase(volume, "Failed", message).await?;
         }
-        self.record(volume, Notice::new(Severity::Warning, reason, message.to_owned()));
+        self.record_event(volume, Notice::new(Severity::Warning, reason, message.to_owned()));
         Ok(())
     }
 
-    async fn pending(&self, claim: &PersistentVolumeClaim) -> Result<(), Error> {
+    async fn ensure_claim_pending(&self, claim: &PersistentVolumeClaim) -> Result<(), Error> {
         if claim_phase(claim) != Some("Pending") {
-            self.claim_status(claim, json!({"phase": "Pending"})).await?;
+            self.patch_claim_status(claim, json!({"phase": "Pending"})).await?;
         }
         Ok(())
     }
 
-    async fn claim_status(
+    async fn patch_claim_status(
         &self,
         claim: &PersistentVolumeClaim,
         status: Value,
@@ -416,7 +433,7 @@ impl VolumeBinder {
         self.context.patch(claim, json!({"status": status}), true).await
     }
 
-    async fn volume_phase(
+    async fn set_volume_phase(
         &self,
         volume: &PersistentVolume,
         phase: &str,
@@ -433,23 +450,23 @@ impl VolumeBinder {
 }
 
 impl Controller for VolumeBinder {
-    type Key = Task;
+    type Key = BinderTask;
     const NAME: &'static str = "volume-binder";
 
-    async fn pass(&self, task: &Task) -> Result<Next, Error> {
+    async fn pass(&self, task: &BinderTask) -> Result<Next, Error> {
         let caches = &self.context.caches;
         match task {
-            Task::Claim(key) => match caches.claims.get(key) {
-                Some(claim) => self.claim(&claim).await,
+            BinderTask::Claim(key) => match caches.claims.get(key) {
+                Some(claim) => self.reconcile_claim(&claim).await,
                 None => Ok(Next::OnChange),
             },
-            Task::Volume(key) => {
+            BinderTask::Volume(key) => {
                 let volume = caches.volumes.get(key);
                 if volume.as_deref().and_then(volume_phase) != Some("Pending") {
-                    self.local.fresh.lock().remove(&key.name);
+                    self.local.newly_provisioned.lock().remove(&key.name);
                 }
                 let Some(volume) = volume else { return Ok(Next::OnChange) };
-                self.volume(&volume).await
+                self.reconcile_volume(&volume).await
             }
         }
     }
@@ -461,22 +478,22 @@ mod tests {
     use crate::testing;
 
     #[tokio::test]
-    async fn a_volume_is_not_reclaimed_on_the_word_of_the_cache() {
-        let (client, asked) = testing::server([404]);
+    async fn a_volume_is_not_reclaimed_without_asking_the_server() {
+        let (client, requests) = testing::fake_server([404]);
         let (binder, _queue) = VolumeBinder::new(&testing::context(client), true);
         let volume = testing::typed(json!({
             "metadata": {"name": "v"},
             "spec": {"claimRef": {"name": "data", "namespace": "a", "uid": "u1"}},
         }));
-        binder.volume(&volume).await.unwrap();
+        binder.reconcile_volume(&volume).await.unwrap();
         let expected = [("GET /api/v1/persistentvolumes/v".to_owned(), Value::Null)];
-        assert_eq!(*asked.lock(), expected);
+        assert_eq!(*requests.lock(), expected);
     }
 
     #[tokio::test]
     async fn a_terminating_claim_keeps_its_volume_but_gets_no_new_one() {
         for (annotations, binds) in [(json!({BIND_COMPLETED: "yes"}), true), (json!({}), false)] {
-            let (client, asked) = testing::server([409]);
+            let (client, requests) = testing::fake_server([409]);
             let context = testing::context(client);
             let (binder, _queue) = VolumeBinder::new(&context, true);
             let free: PersistentVolume = testing::typed(json!({"metadata": {"name": "v"}}));
@@ -486,9 +503,12 @@ mod tests {
                              "deletionTimestamp": meta::time(testing::at(1))},
                 "spec": {"volumeName": "v"},
             }));
-            assert_eq!(binder.claim(&claim).await.is_err(), binds);
-            let asked = asked.lock();
-            assert_eq!(asked.iter().any(|one| one.1["spec"]["claimRef"]["uid"] == "u1"), binds);
+            assert_eq!(binder.reconcile_claim(&claim).await.is_err(), binds);
+            let requests = requests.lock();
+            assert_eq!(
+                requests.iter().any(|request| request.1["spec"]["claimRef"]["uid"] == "u1"),
+                binds
+            );
         }
     }
 }

@@ -8,11 +8,11 @@ use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use skiff_api::volume::{BOUND_BY_CONTROLLER, PROVISIONED_BY, is_built_in};
 
 use super::prepare::plan::is_unfinished;
-use super::{claim_uid, volume_name, volume_phase};
+use super::{bound_claim_uid, volume_name, volume_phase};
 use crate::framework::meta;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Plan {
+pub(super) enum VolumePlan {
     /// It is free, or reserved for a claim that does not exist yet.
     Available,
     /// It is bound, and its claim names it.
@@ -20,77 +20,89 @@ pub(super) enum Plan {
     /// Its claim does not name it yet: the claim's pass continues the binding.
     LeaveToClaim,
     /// Its claim is gone: release it and apply its policy.
-    Release(Reclaim),
+    Release(ReclaimAction),
     /// Its claim has another volume: remove the reference to the claim.
     Unbind,
 }
 
 /// The reclaim policy of a volume whose claim is gone.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Reclaim {
+pub(super) enum ReclaimAction {
     /// Keep it for a person to look at.
     Retain,
     /// Delete the directory on its node, then the object.
     DeleteDirectory,
     /// Leave it to an external provisioner.
-    Others,
+    LeaveToProvisioner,
     /// Report this error: Skiff does not support its policy.
-    Unable(&'static str),
+    Unsupported(&'static str),
 }
 
 /// Plans a pass for `volume`. `claim` is the claim with the name in its `claimRef`.
-pub(super) fn plan(volume: &PersistentVolume, claim: Option<&PersistentVolumeClaim>) -> Plan {
-    let Some(uid) = claim_uid(volume) else { return Plan::Available };
+pub(super) fn plan_volume(
+    volume: &PersistentVolume,
+    claim: Option<&PersistentVolumeClaim>,
+) -> VolumePlan {
+    let Some(uid) = bound_claim_uid(volume) else { return VolumePlan::Available };
     // A later claim of the same name has another uid.
     let Some(claim) = claim.filter(|claim| meta::uid(&claim.metadata) == uid) else {
-        return Plan::Release(reclaim(volume));
+        return VolumePlan::Release(plan_reclaim(volume));
     };
     match volume_name(claim) {
-        None => Plan::LeaveToClaim,
-        Some(name) if name == meta::name(&volume.metadata) => Plan::Bound,
+        None => VolumePlan::LeaveToClaim,
+        Some(name) if name == meta::name(&volume.metadata) => VolumePlan::Bound,
         Some(_)
             if meta::annotation(&volume.metadata, PROVISIONED_BY).is_some()
-                && reclaim(volume) != Reclaim::Retain =>
+                && plan_reclaim(volume) != ReclaimAction::Retain =>
         {
-            Plan::Release(reclaim(volume))
+            VolumePlan::Release(plan_reclaim(volume))
         }
-        Some(_) => Plan::Unbind,
+        Some(_) => VolumePlan::Unbind,
     }
 }
 
-pub(super) fn reclaim(volume: &PersistentVolume) -> Reclaim {
+pub(super) fn plan_reclaim(volume: &PersistentVolume) -> ReclaimAction {
     let spec = volume.spec.as_ref();
     let policy = spec.and_then(|spec| spec.persistent_volume_reclaim_policy.as_deref());
-    let maker = meta::annotation(&volume.metadata, PROVISIONED_BY);
-    match (policy.unwrap_or("Retain"), maker) {
+    let provisioner = meta::annotation(&volume.metadata, PROVISIONED_BY);
+    match (policy.unwrap_or("Retain"), provisioner) {
         // No pod has written to it, and no claim may get it.
-        (_, Some(maker)) if is_built_in(maker) && is_unfinished(volume) => Reclaim::DeleteDirectory,
-        ("Delete", Some(maker)) if is_built_in(maker) => Reclaim::DeleteDirectory,
-        ("Delete", Some(_)) => Reclaim::Others,
-        ("Delete", None) if spec.is_some_and(|spec| spec.csi.is_some()) => Reclaim::Others,
-        ("Delete", None) => Reclaim::Unable(
+        (_, Some(provisioner)) if is_built_in(provisioner) && is_unfinished(volume) => {
+            ReclaimAction::DeleteDirectory
+        }
+        ("Delete", Some(provisioner)) if is_built_in(provisioner) => ReclaimAction::DeleteDirectory,
+        ("Delete", Some(_)) => ReclaimAction::LeaveToProvisioner,
+        ("Delete", None) if spec.is_some_and(|spec| spec.csi.is_some()) => {
+            ReclaimAction::LeaveToProvisioner
+        }
+        ("Delete", None) => ReclaimAction::Unsupported(
             "error getting deleter volume plugin for volume: no deletable volume plugin matched",
         ),
-        ("Recycle", _) => Reclaim::Unable("No recycler plugin found for the volume!"),
-        _ => Reclaim::Retain,
+        ("Recycle", _) => ReclaimAction::Unsupported("No recycler plugin found for the volume!"),
+        _ => ReclaimAction::Retain,
     }
 }
 
 /// Whether the reference to a missing claim may come from saved objects, whose uids no cluster
-/// takes over. Then nobody has deleted that claim here. `namesake` has its name now.
+/// takes over. Then nobody has deleted that claim here. `same_name_claim` has its name now.
 pub(super) fn may_be_imported(
     volume: &PersistentVolume,
-    namesake: Option<&PersistentVolumeClaim>,
+    same_name_claim: Option<&PersistentVolumeClaim>,
 ) -> bool {
-    let is_own = namesake.is_some_and(|claim| claim.metadata.uid.as_deref() == claim_uid(volume));
-    let is_wanted = namesake.and_then(volume_name) == Some(meta::name(&volume.metadata));
+    let has_matching_uid = same_name_claim
+        .is_some_and(|claim| claim.metadata.uid.as_deref() == bound_claim_uid(volume));
+    let claim_refers_to_volume =
+        same_name_claim.and_then(volume_name) == Some(meta::name(&volume.metadata));
     // The server drops the status of a new object.
     let was_bound = volume_phase(volume) == Some("Bound");
-    !(is_own || is_unfinished(volume) || is_released(volume)) && (is_wanted || !was_bound)
+    if has_matching_uid || is_unfinished(volume) || is_released(volume) {
+        return false;
+    }
+    claim_refers_to_volume || !was_bound
 }
 
 /// Whether the controller wrote the volume's reference to its claim.
-pub(super) fn controller_bound_it(volume: &PersistentVolume) -> bool {
+pub(super) fn is_bound_by_controller(volume: &PersistentVolume) -> bool {
     meta::annotation(&volume.metadata, BOUND_BY_CONTROLLER).is_some()
 }
 
@@ -106,36 +118,40 @@ mod tests {
     use super::*;
     use crate::testing::typed;
 
-    fn volume(policy: &str, maker: Option<&str>, reference: Value) -> PersistentVolume {
-        let annotations = maker.map(|maker| json!({PROVISIONED_BY: maker}));
+    fn volume_with_policy(
+        policy: &str,
+        provisioner: Option<&str>,
+        reference: Value,
+    ) -> PersistentVolume {
+        let annotations = provisioner.map(|provisioner| json!({PROVISIONED_BY: provisioner}));
         typed(json!({
             "metadata": {"name": "v", "annotations": annotations},
             "spec": {"persistentVolumeReclaimPolicy": policy, "claimRef": reference},
         }))
     }
 
-    fn claim(uid: &str, volume: &str) -> Option<PersistentVolumeClaim> {
+    fn claim_for_volume(uid: &str, volume: &str) -> Option<PersistentVolumeClaim> {
         let claim = json!({"metadata": {"name": "data", "namespace": "a", "uid": uid}, "spec": {"volumeName": volume}});
         typed(claim)
     }
 
     #[test]
     fn only_a_claim_of_this_cluster_releases_files() {
-        for (phase, namesake, is_kept) in [
+        for (phase, same_name_claim, is_kept) in [
             ("Pending", None, true),
-            ("Available", claim("u2", ""), true),
-            ("Bound", claim("u2", "v"), true),
-            ("Pending", claim("u1", "w"), false),
-            ("Bound", claim("u2", ""), false),
+            ("Available", claim_for_volume("u2", ""), true),
+            ("Bound", claim_for_volume("u2", "v"), true),
+            ("Pending", claim_for_volume("u1", "w"), false),
+            ("Bound", claim_for_volume("u2", ""), false),
             ("Bound", None, false),
             ("Released", None, false),
         ] {
-            let mut volume = volume("Delete", None, json!({"uid": "u1"}));
+            let mut volume = volume_with_policy("Delete", None, json!({"uid": "u1"}));
             volume.status = typed(json!({"phase": phase}));
             assert_eq!(
-                may_be_imported(&volume, namesake.as_ref()),
+                may_be_imported(&volume, same_name_claim.as_ref()),
                 is_kept,
-                "{phase} {namesake:?}"
+                "{phase} {same_name_claim:?}"
             );
         }
     }
@@ -143,56 +159,74 @@ mod tests {
     #[test]
     fn the_claim_and_the_policy_decide_about_a_volume() {
         let by_name = || json!({"name": "data", "namespace": "a"});
-        let mine = || json!({"name": "data", "namespace": "a", "uid": "u1"});
-        let ours = Some(skiff_api::volume::LOCAL_PROVISIONER);
+        let by_uid = || json!({"name": "data", "namespace": "a", "uid": "u1"});
+        let built_in = Some(skiff_api::volume::LOCAL_PROVISIONER);
         let cases = [
-            ("free", volume("Retain", None, Value::Null), None, Plan::Available),
+            ("free", volume_with_policy("Retain", None, Value::Null), None, VolumePlan::Available),
             (
                 "reserved by name",
-                volume("Retain", None, by_name()),
-                claim("u1", ""),
-                Plan::Available,
+                volume_with_policy("Retain", None, by_name()),
+                claim_for_volume("u1", ""),
+                VolumePlan::Available,
             ),
             (
                 "claim does not name it yet",
-                volume("Retain", None, mine()),
-                claim("u1", ""),
-                Plan::LeaveToClaim,
+                volume_with_policy("Retain", None, by_uid()),
+                claim_for_volume("u1", ""),
+                VolumePlan::LeaveToClaim,
             ),
-            ("bound", volume("Delete", ours, mine()), claim("u1", "v"), Plan::Bound),
-            ("claim chose another", volume("Delete", None, mine()), claim("u1", "w"), Plan::Unbind),
+            (
+                "bound",
+                volume_with_policy("Delete", built_in, by_uid()),
+                claim_for_volume("u1", "v"),
+                VolumePlan::Bound,
+            ),
+            (
+                "claim chose another",
+                volume_with_policy("Delete", None, by_uid()),
+                claim_for_volume("u1", "w"),
+                VolumePlan::Unbind,
+            ),
             (
                 "provisioned in vain",
-                volume("Delete", ours, mine()),
-                claim("u1", "w"),
-                Plan::Release(Reclaim::DeleteDirectory),
+                volume_with_policy("Delete", built_in, by_uid()),
+                claim_for_volume("u1", "w"),
+                VolumePlan::Release(ReclaimAction::DeleteDirectory),
             ),
             (
                 "provisioned in vain, retained",
-                volume("Retain", ours, mine()),
-                claim("u1", "w"),
-                Plan::Unbind,
+                volume_with_policy("Retain", built_in, by_uid()),
+                claim_for_volume("u1", "w"),
+                VolumePlan::Unbind,
             ),
-            ("claim is gone", volume("Retain", ours, mine()), None, Plan::Release(Reclaim::Retain)),
+            (
+                "claim is gone",
+                volume_with_policy("Retain", built_in, by_uid()),
+                None,
+                VolumePlan::Release(ReclaimAction::Retain),
+            ),
             (
                 "another claim of that name",
-                volume("Delete", ours, mine()),
-                claim("u2", "v"),
-                Plan::Release(Reclaim::DeleteDirectory),
+                volume_with_policy("Delete", built_in, by_uid()),
+                claim_for_volume("u2", "v"),
+                VolumePlan::Release(ReclaimAction::DeleteDirectory),
             ),
             (
                 "external provisioner",
-                volume("Delete", Some("x/y"), mine()),
+                volume_with_policy("Delete", Some("x/y"), by_uid()),
                 None,
-                Plan::Release(Reclaim::Others),
+                VolumePlan::Release(ReclaimAction::LeaveToProvisioner),
             ),
         ];
         for (name, volume, claim, expected) in cases {
-            assert_eq!(plan(&volume, claim.as_ref()), expected, "{name}");
+            assert_eq!(plan_volume(&volume, claim.as_ref()), expected, "{name}");
         }
         for policy in ["Delete", "Recycle"] {
             assert!(
-                matches!(reclaim(&volume(policy, None, mine())), Reclaim::Unable(_)),
+                matches!(
+                    plan_reclaim(&volume_with_policy(policy, None, by_uid())),
+                    ReclaimAction::Unsupported(_)
+                ),
                 "{policy}"
             );
         }

@@ -16,11 +16,11 @@ use crate::framework::indexes::claim_key;
 use crate::framework::meta;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Plan {
+pub(super) enum ClaimPlan {
     /// Bind it to the volume of this name.
     Bind(String),
     /// Set this default class: there was none when the claim was created.
-    TakeClass(String),
+    SetDefaultClass(String),
     /// Let its class's provisioner create a volume.
     Provision,
     /// Wait, and record an event with the reason.
@@ -33,32 +33,34 @@ pub(super) enum Plan {
 
 /// Plans a pass for `claim`, given all volumes, its class if that exists, and the name
 /// of the default class.
-pub(super) fn plan(
+pub(super) fn plan_claim(
     claim: &PersistentVolumeClaim,
     volumes: &[&PersistentVolume],
     class: Option<&StorageClass>,
     default: Option<&str>,
-) -> Plan {
-    let named = volume_name(claim)
-        .map(|name| (name, volumes.iter().find(|v| meta::name(&v.metadata) == name).copied()));
+) -> ClaimPlan {
+    let requested_volume = volume_name(claim).map(|name| {
+        (name, volumes.iter().find(|volume| meta::name(&volume.metadata) == name).copied())
+    });
     if meta::annotation(&claim.metadata, BIND_COMPLETED).is_some() {
-        return plan_bound(claim, named);
+        return plan_bound_claim(claim, requested_volume);
     }
-    match named {
-        None => plan_unbound(claim, volumes, class, default),
+    match requested_volume {
+        None => plan_unbound_claim(claim, volumes, class, default),
         // The volume may still be created.
-        Some((_, None)) => Plan::WaitQuietly,
-        Some((name, Some(volume))) => plan_named(claim, name, volume),
+        Some((_, None)) => ClaimPlan::WaitQuietly,
+        Some((name, Some(volume))) => plan_claim_with_volume_name(claim, name, volume),
     }
 }
 
 /// Plans for a claim whose binding was complete: it can only be kept or lost.
-fn plan_bound(
+fn plan_bound_claim(
     claim: &PersistentVolumeClaim,
-    named: Option<(&str, Option<&PersistentVolume>)>,
-) -> Plan {
-    let lost = |reason, message: &str| Plan::Lost(Notice::new(Warning, reason, message.into()));
-    match named {
+    requested_volume: Option<(&str, Option<&PersistentVolume>)>,
+) -> ClaimPlan {
+    let lost =
+        |reason, message: &str| ClaimPlan::Lost(Notice::new(Warning, reason, message.into()));
+    match requested_volume {
         None => lost(
             "ClaimLost",
             "Bound claim has lost reference to PersistentVolume. Data on the volume is lost!",
@@ -74,40 +76,44 @@ fn plan_bound(
                 "Two claims are bound to the same volume, this one is bound incorrectly",
             )
         }
-        Some((name, Some(_))) => Plan::Bind(name.to_owned()),
+        Some((name, Some(_))) => ClaimPlan::Bind(name.to_owned()),
     }
 }
 
-fn plan_named(claim: &PersistentVolumeClaim, name: &str, volume: &PersistentVolume) -> Plan {
-    let wait = |reason, message| Plan::Wait(Notice::new(Warning, reason, message));
+fn plan_claim_with_volume_name(
+    claim: &PersistentVolumeClaim,
+    name: &str,
+    volume: &PersistentVolume,
+) -> ClaimPlan {
+    let wait = |reason, message| ClaimPlan::Wait(Notice::new(Warning, reason, message));
     let reference = volume.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref());
     if reference.is_none() {
         return match mismatch(volume, claim) {
-            Ok(()) => Plan::Bind(name.to_owned()),
+            Ok(()) => ClaimPlan::Bind(name.to_owned()),
             Err(why) => {
                 wait("VolumeMismatch", format!("Cannot bind to requested volume \"{name}\": {why}"))
             }
         };
     }
     if is_bound_to(volume, claim) {
-        return Plan::Bind(name.to_owned());
+        return ClaimPlan::Bind(name.to_owned());
     }
     wait(reasons::FAILED_BINDING, format!("volume \"{name}\" already bound to a different claim."))
 }
 
-fn plan_unbound(
+fn plan_unbound_claim(
     claim: &PersistentVolumeClaim,
     volumes: &[&PersistentVolume],
     class: Option<&StorageClass>,
     default: Option<&str>,
-) -> Plan {
-    let waits =
+) -> ClaimPlan {
+    let waits_for_consumer =
         class.is_some_and(|class| class.volume_binding_mode.as_deref() == Some(WAIT_FOR_CONSUMER));
-    let delayed = waits && meta::annotation(&claim.metadata, SELECTED_NODE).is_none();
+    let delayed = waits_for_consumer && meta::annotation(&claim.metadata, SELECTED_NODE).is_none();
     // Only the scheduler knows which free volumes the pod can reach. But it does not
     // choose again when Skiff's provisioner refuses the claim, so any volume is better then.
     let refused = class.is_some_and(|class| {
-        is_built_in(&class.provisioner) && local::unsuited(claim, class).is_some()
+        is_built_in(&class.provisioner) && local::unsupported_claim_reason(claim, class).is_some()
     });
     // A free volume lacks the source's data. A selector asks for one all the same.
     let needs_data = class.is_some_and(|class| is_built_in(&class.provisioner))
@@ -115,44 +121,48 @@ fn plan_unbound(
             .spec
             .as_ref()
             .is_some_and(|spec| spec.data_source.is_some() && spec.selector.is_none());
-    let place = if delayed || needs_data || (waits && !refused) {
+    let place = if delayed || needs_data || (waits_for_consumer && !refused) {
         Place::Undecided
     } else {
         Place::Anywhere
     };
     if let Some(volume) = best_match(claim, volumes.iter().copied(), place) {
-        return Plan::Bind(meta::name(&volume.metadata).to_owned());
+        return ClaimPlan::Bind(meta::name(&volume.metadata).to_owned());
     }
     if class_of_claim(claim).is_none()
         && let Some(default) = default
     {
-        return Plan::TakeClass(default.to_owned());
+        return ClaimPlan::SetDefaultClass(default.to_owned());
     }
     if delayed {
         let message = "waiting for first consumer to be created before binding";
-        return Plan::Wait(Notice::new(Normal, reasons::WAIT_FOR_FIRST_CONSUMER, message.into()));
+        return ClaimPlan::Wait(Notice::new(
+            Normal,
+            reasons::WAIT_FOR_FIRST_CONSUMER,
+            message.into(),
+        ));
     }
     let name = class_of_claim(claim).unwrap_or_default();
     match class {
-        _ if name.is_empty() => Plan::Wait(Notice::new(
+        _ if name.is_empty() => ClaimPlan::Wait(Notice::new(
             Normal,
             reasons::FAILED_BINDING,
             "no persistent volumes available for this claim and no storage class is set".into(),
         )),
-        None => Plan::Wait(Notice::new(
+        None => ClaimPlan::Wait(Notice::new(
             Warning,
             "ProvisioningFailed",
             messages::not_found("storageclass.storage.k8s.io", name),
         )),
         // A class for volumes that users create.
         Some(class) if class.provisioner == "kubernetes.io/no-provisioner" => {
-            Plan::Wait(Notice::new(
+            ClaimPlan::Wait(Notice::new(
                 Warning,
                 "ProvisioningFailed",
                 format!("no free volume fits, and StorageClass \"{name}\" has no provisioner"),
             ))
         }
-        Some(_) => Plan::Provision,
+        Some(_) => ClaimPlan::Provision,
     }
 }
 
@@ -163,7 +173,7 @@ mod tests {
     use super::*;
     use crate::testing::typed;
 
-    fn claim(spec: Value, annotations: Value) -> PersistentVolumeClaim {
+    fn claim_with_spec(spec: Value, annotations: Value) -> PersistentVolumeClaim {
         let mut object = json!({
             "metadata": {"name": "data", "namespace": "a", "uid": "u1", "annotations": annotations},
             "spec": {"accessModes": ["ReadWriteOnce"], "storageClassName": "fast",
@@ -175,7 +185,7 @@ mod tests {
         typed(object)
     }
 
-    fn volume(name: &str, class: &str, reference: Value) -> PersistentVolume {
+    fn available_volume(name: &str, class: &str, reference: Value) -> PersistentVolume {
         typed(json!({
             "metadata": {"name": name},
             "spec": {"accessModes": ["ReadWriteOnce"], "storageClassName": class, "claimRef": reference,
@@ -184,7 +194,7 @@ mod tests {
         }))
     }
 
-    fn class(provisioner: &str, mode: &str) -> StorageClass {
+    fn storage_class(provisioner: &str, mode: &str) -> StorageClass {
         typed(json!({
             "metadata": {"name": "fast"}, "provisioner": provisioner, "volumeBindingMode": mode,
         }))
@@ -193,27 +203,29 @@ mod tests {
     #[test]
     fn a_claim_is_bound_provisioned_waits_or_is_lost() {
         let none = Value::Null;
-        let plain = || claim(json!({}), json!({}));
-        let silent = || claim(json!({"storageClassName": null}), json!({}));
-        let named = |name: &str| claim(json!({"volumeName": name}), json!({}));
-        let bound = |name: &str| claim(json!({"volumeName": name}), json!({BIND_COMPLETED: "yes"}));
-        let chosen = || claim(json!({}), json!({SELECTED_NODE: "n1"}));
+        let plain = || claim_with_spec(json!({}), json!({}));
+        let silent = || claim_with_spec(json!({"storageClassName": null}), json!({}));
+        let named = |name: &str| claim_with_spec(json!({"volumeName": name}), json!({}));
+        let bound = |name: &str| {
+            claim_with_spec(json!({"volumeName": name}), json!({BIND_COMPLETED: "yes"}))
+        };
+        let chosen = || claim_with_spec(json!({}), json!({SELECTED_NODE: "n1"}));
         let mine = json!({"name": "data", "namespace": "a", "uid": "u1"});
         let other = json!({"name": "other", "namespace": "a", "uid": "u2"});
-        let now = || Some(class("x/y", "Immediate"));
-        let later = || Some(class("x/y", WAIT_FOR_CONSUMER));
-        let free = || vec![volume("v", "fast", none.clone())];
-        let with = |reference: &Value| vec![volume("v", "fast", reference.clone())];
+        let now = || Some(storage_class("x/y", "Immediate"));
+        let later = || Some(storage_class("x/y", WAIT_FOR_CONSUMER));
+        let free = || vec![available_volume("v", "fast", none.clone())];
+        let with = |reference: &Value| vec![available_volume("v", "fast", reference.clone())];
         let copy = || {
-            claim(
+            claim_with_spec(
                 json!({"dataSource": {"kind": "PersistentVolumeClaim", "name": "old"}}),
                 json!({}),
             )
         };
-        let own = || Some(class(skiff_api::volume::LOCAL_PROVISIONER, "Immediate"));
+        let built_in = || Some(storage_class(skiff_api::volume::LOCAL_PROVISIONER, "Immediate"));
         let cases = [
-            ("a clone takes no free volume", copy(), free(), own(), "Provision"),
-            ("a clone takes its own", copy(), with(&mine), own(), "Bind v"),
+            ("a clone takes no free volume", copy(), free(), built_in(), "Provision"),
+            ("a clone takes its own", copy(), with(&mine), built_in(), "Bind v"),
             ("a driver's clone, as upstream", copy(), free(), now(), "Bind v"),
             ("free volume", plain(), free(), now(), "Bind v"),
             ("free volume, class is gone", plain(), free(), None, "Bind v"),
@@ -221,7 +233,7 @@ mod tests {
             (
                 "none of its class",
                 plain(),
-                vec![volume("v", "slow", none.clone())],
+                vec![available_volume("v", "slow", none.clone())],
                 now(),
                 "Provision",
             ),
@@ -229,13 +241,13 @@ mod tests {
                 "nobody makes them",
                 plain(),
                 vec![],
-                Some(class("kubernetes.io/no-provisioner", "Immediate")),
+                Some(storage_class("kubernetes.io/no-provisioner", "Immediate")),
                 "Wait ProvisioningFailed",
             ),
             ("no such class", plain(), vec![], None, "Wait ProvisioningFailed"),
             (
                 "no class",
-                claim(json!({"storageClassName": ""}), json!({})),
+                claim_with_spec(json!({"storageClassName": ""}), json!({})),
                 vec![],
                 None,
                 "Wait FailedBinding",
@@ -244,7 +256,7 @@ mod tests {
             (
                 "says nothing, volume of no class",
                 silent(),
-                vec![volume("v", "", none.clone())],
+                vec![available_volume("v", "", none.clone())],
                 None,
                 "Bind v",
             ),
@@ -255,9 +267,9 @@ mod tests {
             ("provisioned for its pod", chosen(), with(&mine), later(), "Bind v"),
             (
                 "only a static volume can serve it",
-                claim(json!({"selector": {}}), json!({SELECTED_NODE: "n1"})),
+                claim_with_spec(json!({"selector": {}}), json!({SELECTED_NODE: "n1"})),
                 free(),
-                Some(class(skiff_api::volume::LOCAL_PROVISIONER, WAIT_FOR_CONSUMER)),
+                Some(storage_class(skiff_api::volume::LOCAL_PROVISIONER, WAIT_FOR_CONSUMER)),
                 "Bind v",
             ),
             ("named and free", named("v"), free(), now(), "Bind v"),
@@ -266,7 +278,7 @@ mod tests {
             (
                 "named, does not fit",
                 named("v"),
-                vec![volume("v", "slow", none.clone())],
+                vec![available_volume("v", "slow", none.clone())],
                 now(),
                 "Wait VolumeMismatch",
             ),
@@ -290,15 +302,15 @@ mod tests {
         ];
         for (name, claim, volumes, class, expected) in cases {
             let volumes: Vec<_> = volumes.iter().collect();
-            let found = match plan(&claim, &volumes, class.as_ref(), Some("usual")) {
-                Plan::Bind(volume) => format!("Bind {volume}"),
-                Plan::TakeClass(class) => format!("TakeClass {class}"),
-                Plan::Provision => "Provision".into(),
-                Plan::Wait(note) => format!("Wait {}", note.reason),
-                Plan::WaitQuietly => "WaitQuietly".into(),
-                Plan::Lost(note) => format!("Lost {}", note.reason),
+            let planned = match plan_claim(&claim, &volumes, class.as_ref(), Some("usual")) {
+                ClaimPlan::Bind(volume) => format!("Bind {volume}"),
+                ClaimPlan::SetDefaultClass(class) => format!("TakeClass {class}"),
+                ClaimPlan::Provision => "Provision".into(),
+                ClaimPlan::Wait(note) => format!("Wait {}", note.reason),
+                ClaimPlan::WaitQuietly => "WaitQuietly".into(),
+                ClaimPlan::Lost(note) => format!("Lost {}", note.reason),
             };
-            assert_eq!(found, expected, "{name}");
+            assert_eq!(planned, expected, "{name}");
         }
     }
 }

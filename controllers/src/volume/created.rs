@@ -18,7 +18,7 @@ use skiff_api::volume_transfer::{Report, blocked, url};
 use super::volume_phase;
 use crate::framework::context::Context;
 use crate::framework::error::{Doing, Error, ignore_not_found};
-use crate::framework::indexes::by_claim;
+use crate::framework::indexes::claim_ref_term;
 use crate::framework::meta::{self, Key};
 use crate::framework::pods;
 use crate::framework::queue::Queue;
@@ -34,42 +34,49 @@ impl VolumeRecorder {
     pub(crate) fn new(context: &Context) -> (Arc<Self>, Queue<Key>) {
         let queue = Queue::new();
         let caches = &context.caches;
-        queue.watches(&caches.volumes, |_, new| unrecorded(new.cloned()));
+        queue.watches(&caches.volumes, |_, new| keys_of_unrecorded_volumes(new.cloned()));
         let volumes = caches.volumes.clone();
         queue.watches(&caches.pods, move |old, new| {
-            let claims = new.or(old).into_iter().flat_map(|pod| pods::claims(pod));
-            unrecorded(claims.flat_map(|claim| volumes.indexed(&by_claim(&claim))))
+            let claims = new.or(old).into_iter().flat_map(|pod| pods::claim_keys(pod));
+            keys_of_unrecorded_volumes(
+                claims.flat_map(|claim| volumes.by_index_term(&claim_ref_term(&claim))),
+            )
         });
         let volumes = caches.volumes.clone();
         queue.watches(&caches.nodes, move |old, new| match new {
-            Some(node) if answers(node) && !old.is_some_and(|old| answers(old)) => {
-                unrecorded(volumes.all().into_iter().filter(|volume| is_home(volume, node)))
+            Some(node) if has_ready_agent(node) && !old.is_some_and(|old| has_ready_agent(old)) => {
+                keys_of_unrecorded_volumes(
+                    volumes.all().into_iter().filter(|volume| is_home(volume, node)),
+                )
             }
             _ => Vec::new(),
         });
         (Arc::new(Self { context: context.clone() }), queue)
     }
 
-    async fn has_directory(&self, node: &str, name: &str) -> Result<bool, Error> {
-        if let Some(names) = self.get(format!("/api/v1/nodes/{node}/proxy/localVolumes")).await? {
+    async fn node_has_directory(&self, node: &str, name: &str) -> Result<bool, Error> {
+        if let Some(names) =
+            self.get_from_agent(format!("/api/v1/nodes/{node}/proxy/localVolumes")).await?
+        {
             let names = serde_json::from_str::<Vec<String>>(&names);
             let names = names.map_err(|error| Error::Invalid(error.to_string()))?;
-            return Ok(names.iter().any(|one| one == name));
+            return Ok(names.iter().any(|directory| directory == name));
         }
         // An older agent tells only of files. The restart that upgrades it may lose the disk.
-        let answer = self.get(url(node, name, "/hasFiles", None)).await?.unwrap_or_default();
-        match serde_json::from_str(answer.lines().last().unwrap_or_default()) {
+        let response =
+            self.get_from_agent(url(node, name, "/hasFiles", None)).await?.unwrap_or_default();
+        match serde_json::from_str(response.lines().last().unwrap_or_default()) {
             Ok(Report::Done(1)) => Ok(true),
             _ => Err(Error::Unfinished(format!("volume {name} waits for the upgrade of {node}"))),
         }
     }
 
     /// An agent's answer; `None` if it lacks the route.
-    async fn get(&self, path: String) -> Result<Option<String>, Error> {
+    async fn get_from_agent(&self, path: String) -> Result<Option<String>, Error> {
         let request = Request::get(&path).body(Vec::new());
         let request = request.map_err(|error| Error::Invalid(error.to_string()))?;
-        let answer = self.context.client.request_text(request).await;
-        ignore_not_found(answer).doing(|| format!("get {path}"))
+        let response = self.context.client.request_text(request).await;
+        ignore_not_found(response).doing(|| format!("get {path}"))
     }
 }
 
@@ -80,9 +87,11 @@ impl Controller for VolumeRecorder {
     async fn pass(&self, key: &Key) -> Result<Next, Error> {
         let caches = &self.context.caches;
         let nodes = caches.nodes.all();
-        if let Some(volume) = caches.volumes.get(key).filter(|volume| lacks_record(volume))
-            && let Some(node) = nodes.iter().find(|node| is_home(&volume, node) && answers(node))
-            && self.has_directory(meta::name(&node.metadata), &key.name).await?
+        if let Some(volume) =
+            caches.volumes.get(key).filter(|volume| lacks_created_annotation(volume))
+            && let Some(node) =
+                nodes.iter().find(|node| is_home(&volume, node) && has_ready_agent(node))
+            && self.node_has_directory(meta::name(&node.metadata), &key.name).await?
         {
             let record = json!({"metadata": {"annotations": {CREATED: "true"}}});
             self.context.patch(&*volume, record, false).await?;
@@ -91,17 +100,19 @@ impl Controller for VolumeRecorder {
     }
 }
 
-fn unrecorded(volumes: impl IntoIterator<Item = Arc<PersistentVolume>>) -> Vec<Key> {
-    let lacking = volumes.into_iter().filter(|volume| lacks_record(volume));
+fn keys_of_unrecorded_volumes(
+    volumes: impl IntoIterator<Item = Arc<PersistentVolume>>,
+) -> Vec<Key> {
+    let lacking = volumes.into_iter().filter(|volume| lacks_created_annotation(volume));
     lacking.map(|volume| Key::of(&volume.metadata)).collect()
 }
 
 /// Leaves out a volume that the binder or a transfer is about to write.
-fn lacks_record(volume: &PersistentVolume) -> bool {
+fn lacks_created_annotation(volume: &PersistentVolume) -> bool {
     let is_settled = volume_phase(volume) != Some("Pending") && blocked(volume).is_none();
     home(volume).is_some() && !was_created(volume) && is_settled
 }
 
-fn answers(node: &Node) -> bool {
+fn has_ready_agent(node: &Node) -> bool {
     is_ready(node) && !is_hollow(node)
 }

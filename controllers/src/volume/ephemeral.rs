@@ -19,73 +19,82 @@ use crate::framework::meta::{self, Key};
 use crate::framework::pods;
 use crate::framework::queue::Queue;
 use crate::framework::runner::{Controller, Next};
-use crate::framework::triggers::selecting;
+use crate::framework::triggers::keys_of_selecting_objects;
 
 /// The controller's name in events.
 const COMPONENT: &str = "ephemeral-volume-controller";
 
-pub(crate) struct EphemeralVolumes {
+pub(crate) struct EphemeralVolumeController {
     context: Context,
 }
 
 /// The plan for one volume of a pod.
 #[derive(Debug, Clone, PartialEq)]
-enum Plan {
+enum EphemeralClaimPlan {
     /// Nothing: its claim exists.
     Keep,
     Create(Box<PersistentVolumeClaim>),
     /// Report that a claim with another owner has this name.
-    Taken(String),
+    NameTaken(String),
 }
 
-/// Plans for `volume` of `pod`. `known` is the existing claim of its name. `None` for
+/// Plans for `volume` of `pod`. `existing` is the existing claim of its name. `None` for
 /// a volume of another type.
-fn plan(pod: &Pod, volume: &Volume, known: Option<&PersistentVolumeClaim>) -> Option<Plan> {
+fn plan_ephemeral_claim(
+    pod: &Pod,
+    volume: &Volume,
+    existing: Option<&PersistentVolumeClaim>,
+) -> Option<EphemeralClaimPlan> {
     let template = volume.ephemeral.as_ref()?.volume_claim_template.as_ref()?;
     let name = claim_name(meta::name(&pod.metadata), volume)?;
-    if let Some(known) = known {
-        let own = meta::is_controlled_by(&known.metadata, meta::uid(&pod.metadata));
-        return Some(if own { Plan::Keep } else { Plan::Taken(name) });
+    if let Some(existing) = existing {
+        let is_owned_by_pod = meta::is_controlled_by(&existing.metadata, meta::uid(&pod.metadata));
+        return Some(if is_owned_by_pod {
+            EphemeralClaimPlan::Keep
+        } else {
+            EphemeralClaimPlan::NameTaken(name)
+        });
     }
-    let like = template.metadata.clone().unwrap_or_default();
+    let template_metadata = template.metadata.clone().unwrap_or_default();
     let claim = PersistentVolumeClaim {
         metadata: ObjectMeta {
             name: Some(name),
             namespace: pod.metadata.namespace.clone(),
-            labels: like.labels,
-            annotations: like.annotations,
+            labels: template_metadata.labels,
+            annotations: template_metadata.annotations,
             owner_references: Some(vec![meta::controller_reference(pod)]),
             ..ObjectMeta::default()
         },
         spec: Some(template.spec.clone()),
         status: None,
     };
-    Some(Plan::Create(Box::new(claim)))
+    Some(EphemeralClaimPlan::Create(Box::new(claim)))
 }
 
 /// The ephemeral volumes of a pod, none if it has ended or is being deleted.
-fn wanted(pod: &Pod) -> impl Iterator<Item = &Volume> {
+fn volumes_needing_claims(pod: &Pod) -> impl Iterator<Item = &Volume> {
     let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
-    let over = meta::is_deleting(&pod.metadata) || pods::is_terminal(pod);
-    volumes.filter(move |volume| !over && volume.ephemeral.is_some())
+    let is_finished = meta::is_deleting(&pod.metadata) || pods::is_terminal(pod);
+    volumes.filter(move |volume| !is_finished && volume.ephemeral.is_some())
 }
 
-impl EphemeralVolumes {
+impl EphemeralVolumeController {
     /// The controller and the queue that the caches feed.
     pub(crate) fn new(context: &Context) -> (Arc<Self>, Queue<Key>) {
         let queue = Queue::new();
         let caches = &context.caches;
         queue.watches(&caches.pods, |_, new| {
-            let pod = new.filter(|pod| wanted(pod).next().is_some());
+            let pod = new.filter(|pod| volumes_needing_claims(pod).next().is_some());
             pod.map(|pod| Key::of(&pod.metadata))
         });
         // A deleted claim was the pod's own, or had taken its name.
         let pods = caches.pods.clone();
         queue.watches(&caches.claims, move |old, new| {
             let deleted = old.filter(|_| new.is_none());
-            selecting(&pods, None, deleted, |pod, claim| {
+            keys_of_selecting_objects(&pods, None, deleted, |pod, claim| {
                 let name = meta::name(&pod.metadata);
-                wanted(pod).any(|volume| claim_name(name, volume) == claim.metadata.name)
+                volumes_needing_claims(pod)
+                    .any(|volume| claim_name(name, volume) == claim.metadata.name)
             })
         });
         (Arc::new(Self { context: context.clone() }), queue)
@@ -94,44 +103,50 @@ impl EphemeralVolumes {
     async fn ensure_claim(&self, key: &Key, pod: &Pod, volume: &Volume) -> Result<(), Error> {
         let namespace = &key.namespace;
         let name = claim_name(&key.name, volume).unwrap_or_default();
-        let known = self.context.caches.claims.get(&Key::new(namespace, &name));
-        match plan(pod, volume, known.as_deref()) {
-            Some(Plan::Create(claim)) => {
+        let existing = self.context.caches.claims.get(&Key::new(namespace, &name));
+        match plan_ephemeral_claim(pod, volume, existing.as_deref()) {
+            Some(EphemeralClaimPlan::Create(claim)) => {
                 let api = self.context.api_in::<PersistentVolumeClaim>(namespace);
-                let made = api.create(&PostParams::default(), &claim).await;
-                if made.as_ref().is_err_and(is_already_exists) {
+                let created = api.create(&PostParams::default(), &claim).await;
+                if created.as_ref().is_err_and(is_already_exists) {
                     // The cache lags behind; it will show the owner of the claim.
                     return Err(Error::Unfinished(format!("claim {name} is not in the cache yet")));
                 }
-                made.doing(|| format!("create PVC {name}"))?;
+                created.doing(|| format!("create PVC {name}"))?;
             }
-            Some(Plan::Taken(name)) => {
+            Some(EphemeralClaimPlan::NameTaken(name)) => {
                 let why = format!(
                     "PVC {namespace}/{name} was not created for pod {key} (pod is not owner)"
                 );
-                self.warn(pod, volume, &why);
+                self.record_warning(pod, volume, &why);
             }
-            Some(Plan::Keep) | None => {}
+            Some(EphemeralClaimPlan::Keep) | None => {}
         }
         Ok(())
     }
 
-    fn warn(&self, pod: &Pod, volume: &Volume, why: &str) {
+    fn record_warning(&self, pod: &Pod, volume: &Volume, why: &str) {
         let message = format!("ephemeral volume {}: {why}", volume.name);
-        self.context.record(COMPONENT, pod, Severity::Warning, reasons::FAILED_BINDING, message);
+        self.context.record_event(
+            COMPONENT,
+            pod,
+            Severity::Warning,
+            reasons::FAILED_BINDING,
+            message,
+        );
     }
 }
 
-impl Controller for EphemeralVolumes {
+impl Controller for EphemeralVolumeController {
     type Key = Key;
     const NAME: &'static str = "ephemeral-volume";
 
     async fn pass(&self, key: &Key) -> Result<Next, Error> {
         let Some(pod) = self.context.caches.pods.get(key) else { return Ok(Next::OnChange) };
-        for volume in wanted(&pod) {
+        for volume in volumes_needing_claims(&pod) {
             if let Err(error) = self.ensure_claim(key, &pod, volume).await {
                 if !error.is_expected() {
-                    self.warn(&pod, volume, &chain(&error));
+                    self.record_warning(&pod, volume, &chain(&error));
                 }
                 return Err(error);
             }
@@ -147,7 +162,7 @@ mod tests {
     use super::*;
     use crate::testing;
 
-    fn pod() -> Pod {
+    fn pod_with_ephemeral_volume() -> Pod {
         let mut pod = testing::pod("web");
         let spec = json!({"containers": [], "volumes": [
             {"name": "claimed", "persistentVolumeClaim": {"claimName": "data"}},
@@ -161,30 +176,39 @@ mod tests {
 
     #[test]
     fn a_claim_is_created_once_and_never_taken_from_another_owner() {
-        let pod = pod();
+        let pod = pod_with_ephemeral_volume();
         let volumes: Vec<_> =
             pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten()).collect();
-        assert_eq!(plan(&pod, volumes[0], None), None, "another kind of volume");
-        let Some(Plan::Create(claim)) = plan(&pod, volumes[1], None) else { panic!("no claim") };
+        assert_eq!(plan_ephemeral_claim(&pod, volumes[0], None), None, "another kind of volume");
+        let Some(EphemeralClaimPlan::Create(claim)) = plan_ephemeral_claim(&pod, volumes[1], None)
+        else {
+            panic!("no claim")
+        };
         assert_eq!(claim.metadata.name.as_deref(), Some("web-own"));
         assert_eq!(claim.metadata.labels, testing::labels(&[("tier", "db")]));
         assert_eq!(claim.spec.as_ref().unwrap().access_modes, Some(vec!["ReadWriteOnce".into()]));
         let owner = meta::controller_of(&claim.metadata).unwrap();
         assert_eq!((owner.kind.as_str(), owner.uid.as_str()), ("Pod", meta::uid(&pod.metadata)));
-        assert_eq!(plan(&pod, volumes[1], Some(&claim)), Some(Plan::Keep));
+        assert_eq!(
+            plan_ephemeral_claim(&pod, volumes[1], Some(&claim)),
+            Some(EphemeralClaimPlan::Keep)
+        );
         let mut stranger = *claim;
         stranger.metadata.owner_references = None;
-        assert_eq!(plan(&pod, volumes[1], Some(&stranger)), Some(Plan::Taken("web-own".into())));
+        assert_eq!(
+            plan_ephemeral_claim(&pod, volumes[1], Some(&stranger)),
+            Some(EphemeralClaimPlan::NameTaken("web-own".into()))
+        );
     }
 
     #[test]
     fn ended_and_deleted_pods_get_no_claim() {
-        let mut pod = pod();
-        assert_eq!(wanted(&pod).count(), 1);
+        let mut pod = pod_with_ephemeral_volume();
+        assert_eq!(volumes_needing_claims(&pod).count(), 1);
         pod.status.get_or_insert_default().phase = Some("Failed".into());
-        assert_eq!(wanted(&pod).count(), 0);
+        assert_eq!(volumes_needing_claims(&pod).count(), 0);
         pod.status = None;
         pod.metadata.deletion_timestamp = Some(meta::time(meta::now()));
-        assert_eq!(wanted(&pod).count(), 0);
+        assert_eq!(volumes_needing_claims(&pod).count(), 0);
     }
 }

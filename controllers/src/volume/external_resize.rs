@@ -15,10 +15,10 @@ pub(crate) fn report_external_resizes(context: &Context) {
     let events = context.events.clone();
     context.caches.claims.subscribe(move |old, new| {
         if let Some((old, claim)) = old.zip(new)
-            && unmet_request(claim) > unmet_request(old)
+            && unmet_storage_request(claim) > unmet_storage_request(old)
             && let Some(volume) =
                 volume_name(claim).and_then(|name| volumes.get(&Key::new("", name)))
-            && let Some((severity, message)) = prospect(&volume)
+            && let Some((severity, message)) = expansion_event(&volume)
         {
             let regarding = meta::object_reference(&**claim);
             let message = message.to_owned();
@@ -28,9 +28,9 @@ pub(crate) fn report_external_resizes(context: &Context) {
 }
 
 /// The message about the expansion of a volume, unless Skiff does that itself.
-fn prospect(volume: &PersistentVolume) -> Option<(Severity, &'static str)> {
+fn expansion_event(volume: &PersistentVolume) -> Option<(Severity, &'static str)> {
     match meta::annotation(&volume.metadata, PROVISIONED_BY) {
-        Some(maker) if is_built_in(maker) => None,
+        Some(provisioner) if is_built_in(provisioner) => None,
         None if skiff_api::csi::source(volume).is_none() => Some((
             Severity::Warning,
             "the volume has no provisioner or driver to expand it; enlarge its storage yourself",
@@ -39,7 +39,7 @@ fn prospect(volume: &PersistentVolume) -> Option<(Severity, &'static str)> {
     }
 }
 
-fn unmet_request(claim: &PersistentVolumeClaim) -> Option<Quantity> {
+fn unmet_storage_request(claim: &PersistentVolumeClaim) -> Option<Quantity> {
     let lists =
         [&claim.spec.as_ref()?.resources.as_ref()?.requests, &claim.status.as_ref()?.capacity];
     let [requested, capacity] =
@@ -56,15 +56,16 @@ mod tests {
 
     #[test]
     fn a_claim_learns_who_expands_its_volume() {
-        let made_by = |maker: &str| json!({"metadata": {"annotations": {PROVISIONED_BY: maker}}});
+        let made_by =
+            |provisioner: &str| json!({"metadata": {"annotations": {PROVISIONED_BY: provisioner}}});
         for (volume, start) in [
             (made_by("skiff.dev/local"), "nothing"),
             (made_by("d"), "waiting"),
             (json!({"spec": {"csi": {"driver": "d", "volumeHandle": "h"}}}), "waiting"),
             (json!({"spec": {"local": {"path": "/d"}}}), "the volume has no"),
         ] {
-            let said = prospect(&typed(volume)).map_or("nothing", |(_, message)| message);
-            assert!(said.starts_with(start), "{said}");
+            let message = expansion_event(&typed(volume)).map_or("nothing", |(_, message)| message);
+            assert!(message.starts_with(start), "{message}");
         }
     }
 }

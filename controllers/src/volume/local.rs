@@ -23,10 +23,12 @@ use skiff_api::volume::{
 use skiff_api::volume_transfer::{copies, url};
 use tracing::{info, warn};
 
-use super::bound::{self, Reclaim};
-use super::prepare::plan::{annotate, ignored_parameters, is_unfinished, source_claim};
+use super::bound::{self, ReclaimAction};
+use super::prepare::plan::{
+    annotate_pending_work, is_unfinished, source_claim, unknown_parameters_warning,
+};
 use super::shared::{self, nas};
-use super::{claim_uid, volume_name};
+use super::{bound_claim_uid, volume_name};
 use crate::framework::context::Context;
 use crate::framework::error::{Doing, Error, is_already_exists};
 use crate::framework::events::Severity;
@@ -38,16 +40,16 @@ const FINALIZER: &str = "kubernetes.io/pv-controller";
 const HOSTNAME: &str = "kubernetes.io/hostname";
 
 /// Creates and deletes local volumes.
-pub(super) struct Local {
+pub(super) struct LocalProvisioner {
     context: Context,
     /// The volumes that this process has provisioned and not yet seen bound. Their claims were
     /// this cluster's, which their objects do not show yet.
-    pub(super) fresh: Mutex<BTreeSet<String>>,
+    pub(super) newly_provisioned: Mutex<BTreeSet<String>>,
 }
 
 /// Reason why a claim gets no volume.
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum Refusal {
+enum ProvisioningRefusal {
     /// A directory cannot serve the claim; only another claim helps.
     Unsuited(&'static str),
     /// The node that the scheduler selected cannot take it; the scheduler has to
@@ -57,9 +59,9 @@ enum Refusal {
     NoNode,
 }
 
-impl Local {
+impl LocalProvisioner {
     pub(super) fn new(context: &Context) -> Self {
-        Self { context: context.clone(), fresh: Mutex::default() }
+        Self { context: context.clone(), newly_provisioned: Mutex::default() }
     }
 
     /// Creates the claim's volume on the node that the scheduler selected.
@@ -75,9 +77,9 @@ impl Local {
             LOCAL_PROVISIONER
         };
         let record_event = |severity, reason, message: String| {
-            self.context.record(component, claim, severity, reason, message);
+            self.context.record_event(component, claim, severity, reason, message);
         };
-        let failed = |message: String| {
+        let report_failure = |message: String| {
             let message = format!(
                 "failed to provision volume with StorageClass \"{}\": {message}",
                 meta::name(&class.metadata)
@@ -85,54 +87,63 @@ impl Local {
             record_event(Severity::Warning, "ProvisioningFailed", message);
         };
         let caches = &self.context.caches;
-        let mut volume = match plan(claim, class, &caches.nodes.all(), &caches.volumes.all()) {
-            Ok(volume) => volume,
-            Err(Refusal::Unsuited(why)) => {
-                failed(why.to_owned());
-                return Ok(());
-            }
-            Err(Refusal::NodeGone(node)) => {
-                failed(format!("node \"{node}\" cannot take it"));
-                let forget = json!({"metadata": {"annotations": {SELECTED_NODE: null}}});
-                self.context.patch(claim, forget, false).await?;
-                return Ok(());
-            }
-            Err(Refusal::NoNode) => {
-                failed("no node can take it".to_owned());
-                return Err(Error::Unfinished("no node for a local volume".into()));
-            }
-        };
+        let mut volume =
+            match plan_local_volume(claim, class, &caches.nodes.all(), &caches.volumes.all()) {
+                Ok(volume) => volume,
+                Err(ProvisioningRefusal::Unsuited(why)) => {
+                    report_failure(why.to_owned());
+                    return Ok(());
+                }
+                Err(ProvisioningRefusal::NodeGone(node)) => {
+                    report_failure(format!("node \"{node}\" cannot take it"));
+                    let forget = json!({"metadata": {"annotations": {SELECTED_NODE: null}}});
+                    self.context.patch(claim, forget, false).await?;
+                    return Ok(());
+                }
+                Err(ProvisioningRefusal::NoNode) => {
+                    report_failure("no node can take it".to_owned());
+                    return Err(Error::Unfinished("no node for a local volume".into()));
+                }
+            };
         let source = source_claim(claim).and_then(|key| caches.claims.get(&key));
         let original = source.as_deref().and_then(volume_name);
         let original = original.and_then(|name| caches.volumes.get(&Key::new("", name)));
-        annotate(&mut volume, claim, class, source.as_deref().zip(original.as_deref()))
-            .inspect_err(|why| failed(why.to_string()))?;
+        annotate_pending_work(
+            &mut volume,
+            claim,
+            class,
+            source.as_deref().zip(original.as_deref()),
+        )
+        .inspect_err(|why| report_failure(why.to_string()))?;
         if !has_own_binder && is_unfinished(&volume) {
             // Another binder would hand it to pods before it is complete.
-            failed("clones and enforceSize need Skiff's persistentvolume-binder".to_owned());
+            report_failure(
+                "clones and enforceSize need Skiff's persistentvolume-binder".to_owned(),
+            );
             return Ok(());
         }
-        if nas::holds(&volume) {
+        if nas::is_on_nas(&volume) {
             let selected = meta::annotation(&claim.metadata, SELECTED_NODE);
-            let created = nas::create(&self.context, &mut volume, selected).await;
-            created.inspect_err(|error| failed(error.cause()))?;
+            let created = nas::create_directory(&self.context, &mut volume, selected).await;
+            created.inspect_err(|error| report_failure(error.cause()))?;
         }
         let name = meta::name(&volume.metadata).to_owned();
         let api = self.context.api::<PersistentVolume>();
-        let is_first = self.fresh.lock().insert(name.clone());
+        let is_first = self.newly_provisioned.lock().insert(name.clone());
         let created = api.create(&PostParams::default(), &volume).await;
         if is_first && created.is_err() {
-            self.fresh.lock().remove(&name);
+            self.newly_provisioned.lock().remove(&name);
         }
         match created {
             // An earlier pass created it, and the cache lags behind.
             Err(error) if is_already_exists(&error) => return Ok(()),
             created => created
                 .doing(|| format!("create volume {name}"))
-                .inspect_err(|error| failed(crate::framework::error::chain(error)))?,
+                .inspect_err(|error| report_failure(crate::framework::error::chain(error)))?,
         };
         info!(volume = name, "created");
-        if let Some(warning) = ignored_parameters(class).filter(|_| component == LOCAL_PROVISIONER)
+        if let Some(warning) =
+            unknown_parameters_warning(class).filter(|_| component == LOCAL_PROVISIONER)
         {
             record_event(Severity::Warning, "UnknownParameter", warning);
         }
@@ -145,18 +156,18 @@ impl Local {
 
     /// Whether the volume's node is ready to delete its directory, or has left the
     /// cluster. A request to an unreachable node would take seconds each time.
-    pub(super) fn may_delete(&self, volume: &PersistentVolume) -> bool {
+    pub(super) fn can_delete_directory(&self, volume: &PersistentVolume) -> bool {
         let nodes = self.context.caches.nodes.all();
-        node_of(volume, &nodes).is_none_or(|node| is_ready(node))
+        find_home_node(volume, &nodes).is_none_or(|node| is_ready(node))
     }
 
     /// Asks the node to delete the volume's directory, then deletes the volume.
-    pub(super) async fn delete(&self, volume: &PersistentVolume) -> Result<(), Error> {
+    pub(super) async fn delete_volume(&self, volume: &PersistentVolume) -> Result<(), Error> {
         let name = meta::name(&volume.metadata);
         let nodes = self.context.caches.nodes.all();
-        if nas::holds(volume) {
-            nas::delete(&self.context, volume).await?;
-        } else if let Some(node) = node_of(volume, &nodes).filter(|node| !is_hollow(node)) {
+        if nas::is_on_nas(volume) {
+            nas::delete_directory(&self.context, volume).await?;
+        } else if let Some(node) = find_home_node(volume, &nodes).filter(|node| !is_hollow(node)) {
             self.delete_directory(name, meta::name(&node.metadata)).await?;
         }
         // An interrupted move may have left copies.
@@ -168,7 +179,7 @@ impl Local {
             }
         }
         self.remove_finalizer(volume).await?;
-        let deleted = self.context.delete(volume, meta::identity).await;
+        let deleted = self.context.delete(volume, meta::same_uid_preconditions).await;
         deleted.doing(|| format!("delete volume {name}"))?;
         info!(volume = name, "deleted");
         Ok(())
@@ -185,9 +196,14 @@ impl Local {
         if !meta::has_finalizer(&volume.metadata, FINALIZER) {
             return Ok(());
         }
-        let rest: Vec<&String> =
-            volume.metadata.finalizers.iter().flatten().filter(|one| *one != FINALIZER).collect();
-        let patch = json!({"metadata": {"finalizers": rest}});
+        let other_finalizers: Vec<&String> = volume
+            .metadata
+            .finalizers
+            .iter()
+            .flatten()
+            .filter(|finalizer| *finalizer != FINALIZER)
+            .collect();
+        let patch = json!({"metadata": {"finalizers": other_finalizers}});
         self.context.patch(volume, patch, false).await.map(drop)
     }
 }
@@ -196,23 +212,29 @@ impl Local {
 /// would delete its directory; otherwise nothing would remove it.
 pub(super) fn plan_finalizers(volume: &PersistentVolume) -> Option<Vec<&str>> {
     let meta = &volume.metadata;
-    let needed = bound::reclaim(volume) == Reclaim::DeleteDirectory && claim_uid(volume).is_some();
+    let needed = bound::plan_reclaim(volume) == ReclaimAction::DeleteDirectory
+        && bound_claim_uid(volume).is_some();
     let is_ending = meta::is_deleting(meta) || bound::is_released(volume);
     if needed == meta::has_finalizer(meta, FINALIZER) || (needed && is_ending) {
         return None;
     }
-    let all = meta.finalizers.iter().flatten().map(String::as_str);
-    Some(all.filter(|one| *one != FINALIZER).chain(needed.then_some(FINALIZER)).collect())
+    let finalizers = meta.finalizers.iter().flatten().map(String::as_str);
+    Some(
+        finalizers
+            .filter(|finalizer| *finalizer != FINALIZER)
+            .chain(needed.then_some(FINALIZER))
+            .collect(),
+    )
 }
 
 /// The reason why a new directory cannot serve the claim.
-pub(super) fn unsuited(
+pub(super) fn unsupported_claim_reason(
     claim: &PersistentVolumeClaim,
     class: &StorageClass,
 ) -> Option<&'static str> {
     let spec = claim.spec.as_ref()?;
     let is_shared = class.provisioner == SHARED_PROVISIONER;
-    if is_shared && let Err(why) = nas::of_class(class) {
+    if is_shared && let Err(why) = nas::server_and_path_of_class(class) {
         Some(why)
     } else if !is_shared && is_for_many(claim) {
         Some(
@@ -233,28 +255,28 @@ pub(super) fn unsuited(
 }
 
 /// The volume for a claim, or the reason why it gets none.
-fn plan(
+fn plan_local_volume(
     claim: &PersistentVolumeClaim,
     class: &StorageClass,
     nodes: &[Arc<Node>],
     volumes: &[Arc<PersistentVolume>],
-) -> Result<PersistentVolume, Refusal> {
+) -> Result<PersistentVolume, ProvisioningRefusal> {
     let spec = claim.spec.clone().unwrap_or_default();
     let modes = spec.access_modes.unwrap_or_default();
-    if let Some(why) = unsuited(claim, class) {
-        return Err(Refusal::Unsuited(why));
+    if let Some(why) = unsupported_claim_reason(claim, class) {
+        return Err(ProvisioningRefusal::Unsuited(why));
     }
     let selected = meta::annotation(&claim.metadata, SELECTED_NODE);
     let node = match selected {
         Some(name) => nodes
             .iter()
             .find(|node| meta::name(&node.metadata) == name)
-            .filter(|node| allows(class, node))
-            .ok_or_else(|| Refusal::NodeGone(name.to_owned()))?,
-        None => least_used(class, nodes, volumes).ok_or(Refusal::NoNode)?,
+            .filter(|node| class_allows_node(class, node))
+            .ok_or_else(|| ProvisioningRefusal::NodeGone(name.to_owned()))?,
+        None => least_used_node(class, nodes, volumes).ok_or(ProvisioningRefusal::NoNode)?,
     };
     let Some(dir) = meta::annotation(&node.metadata, LOCAL_VOLUMES_DIR) else {
-        return Err(Refusal::NodeGone(meta::name(&node.metadata).to_owned()));
+        return Err(ProvisioningRefusal::NodeGone(meta::name(&node.metadata).to_owned()));
     };
     let name = format!("pvc-{}", meta::uid(&claim.metadata));
     let capacity = spec.resources.and_then(|resources| resources.requests?.remove("storage"));
@@ -275,67 +297,70 @@ fn plan(
             "claimRef": meta::object_reference(claim),
             "local": {"path": format!("{dir}/{name}")},
             "nodeAffinity": {"required": {"nodeSelectorTerms": [{"matchExpressions": [
-                {"key": HOSTNAME, "operator": "In", "values": [hostname(node)]},
+                {"key": HOSTNAME, "operator": "In", "values": [node_hostname(node)]},
             ]}]}},
         },
     });
-    let mut volume = typed(object);
+    let mut volume = volume_from_json(object);
     if class.provisioner == SHARED_PROVISIONER {
-        shared::convert(&mut volume, class, meta::name(&node.metadata));
+        shared::convert_to_shared(&mut volume, class, meta::name(&node.metadata));
     }
     Ok(volume)
 }
 
 /// Converts the object that `plan` has built.
 #[expect(clippy::expect_used, reason = "the object is made of literals and typed parts")]
-fn typed(object: Value) -> PersistentVolume {
+fn volume_from_json(object: Value) -> PersistentVolume {
     skiff_codec::decode(&object).expect("a persistent volume")
 }
 
-fn hostname(node: &Node) -> &str {
+fn node_hostname(node: &Node) -> &str {
     meta::label(&node.metadata, HOSTNAME).unwrap_or_else(|| meta::name(&node.metadata))
 }
 
 /// The node that a local volume is on, if it is in the cluster.
-fn node_of<'a>(volume: &PersistentVolume, nodes: &'a [Arc<Node>]) -> Option<&'a Arc<Node>> {
+fn find_home_node<'a>(volume: &PersistentVolume, nodes: &'a [Arc<Node>]) -> Option<&'a Arc<Node>> {
     nodes.iter().find(|node| is_home(volume, node))
 }
 
 /// The ready node with the fewest local volumes, the first by name among equals. Nodes
 /// with taints come last: the claim's pod may not tolerate them.
-fn least_used<'a>(
+fn least_used_node<'a>(
     class: &StorageClass,
     nodes: &'a [Arc<Node>],
     volumes: &[Arc<PersistentVolume>],
 ) -> Option<&'a Arc<Node>> {
-    let mut kept: HashMap<&str, usize> = HashMap::new();
+    let mut volumes_per_node: HashMap<&str, usize> = HashMap::new();
     for host in volumes.iter().filter_map(|volume| home(volume)) {
-        *kept.entry(host).or_default() += 1;
+        *volumes_per_node.entry(host).or_default() += 1;
     }
-    let able = nodes.iter().filter(|node| {
+    let candidates = nodes.iter().filter(|node| {
         let spec = node.spec.as_ref();
         is_ready(node)
             && spec.is_none_or(|spec| spec.unschedulable != Some(true))
             && meta::annotation(&node.metadata, LOCAL_VOLUMES_DIR).is_some()
-            && allows(class, node)
+            && class_allows_node(class, node)
     });
-    able.min_by_key(|node| {
-        let repels = taints(node).iter().any(|taint| taint.effect != "PreferNoSchedule");
-        (repels, kept.get(hostname(node)).copied().unwrap_or(0), meta::name(&node.metadata))
+    candidates.min_by_key(|node| {
+        let has_taint = taints(node).iter().any(|taint| taint.effect != "PreferNoSchedule");
+        (
+            has_taint,
+            volumes_per_node.get(node_hostname(node)).copied().unwrap_or(0),
+            meta::name(&node.metadata),
+        )
     })
 }
 
 /// Whether the class's `allowedTopologies` include the node. One term must match, with
 /// all of its labels.
-pub(super) fn allows(class: &StorageClass, node: &Node) -> bool {
+pub(super) fn class_allows_node(class: &StorageClass, node: &Node) -> bool {
     let terms = class.allowed_topologies.as_deref().unwrap_or_default();
     let labels = meta::labels(&node.metadata);
     terms.is_empty()
         || terms.iter().any(|term| {
-            term.match_label_expressions
-                .iter()
-                .flatten()
-                .all(|one| labels.get(&one.key).is_some_and(|value| one.values.contains(value)))
+            term.match_label_expressions.iter().flatten().all(|requirement| {
+                labels.get(&requirement.key).is_some_and(|value| requirement.values.contains(value))
+            })
         })
 }
 
@@ -343,7 +368,7 @@ pub(super) fn allows(class: &StorageClass, node: &Node) -> bool {
 mod tests {
     use super::*;
 
-    fn node(name: &str, zone: &str, ready: &str) -> Arc<Node> {
+    fn node_in_zone(name: &str, zone: &str, ready: &str) -> Arc<Node> {
         let node = json!({
             "metadata": {"name": name, "labels": {HOSTNAME: format!("host-{name}"), "zone": zone},
                          "annotations": {LOCAL_VOLUMES_DIR: "/data/volumes"}},
@@ -352,7 +377,7 @@ mod tests {
         Arc::new(serde_json::from_value(node).unwrap())
     }
 
-    fn claim(spec: Value, selected: Option<&str>) -> PersistentVolumeClaim {
+    fn claim_with_spec(spec: Value, selected: Option<&str>) -> PersistentVolumeClaim {
         let mut object = json!({
             "metadata": {"name": "data", "namespace": "a", "uid": "u1", "annotations": selected.map(|node| json!({SELECTED_NODE: node}))},
             "spec": {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}},
@@ -363,7 +388,7 @@ mod tests {
         serde_json::from_value(object).unwrap()
     }
 
-    fn class(topologies: Value) -> StorageClass {
+    fn class_with_topologies(topologies: Value) -> StorageClass {
         let class = json!({"metadata": {"name": "local"}, "provisioner": LOCAL_PROVISIONER,
                            "reclaimPolicy": "Delete", "allowedTopologies": topologies});
         serde_json::from_value(class).unwrap()
@@ -371,11 +396,14 @@ mod tests {
 
     #[test]
     fn class_scheduler_and_claim_decide_about_the_node() {
-        let nodes =
-            [node("a", "east", "True"), node("b", "west", "True"), node("c", "west", "False")];
+        let nodes = [
+            node_in_zone("a", "east", "True"),
+            node_in_zone("b", "west", "True"),
+            node_in_zone("c", "west", "False"),
+        ];
         let west = json!([{"matchLabelExpressions": [{"key": "zone", "values": ["west"]}]}]);
-        let plain = |selected| claim(json!({}), selected);
-        let unsuited = |spec: Value| claim(spec, None);
+        let plain = |selected| claim_with_spec(json!({}), selected);
+        let unsuited = |spec: Value| claim_with_spec(spec, None);
         let cases = [
             ("anywhere", plain(None), Value::Null, Ok("host-a")),
             ("where the class allows it", plain(None), west.clone(), Ok("host-b")),
@@ -392,21 +420,33 @@ mod tests {
             ("selector", unsuited(json!({"selector": {}})), Value::Null, Err("Unsuited")),
         ];
         for (name, claim, topologies, expected) in cases {
-            let planned = plan(&claim, &class(topologies), &nodes, &[]);
+            let planned =
+                plan_local_volume(&claim, &class_with_topologies(topologies), &nodes, &[]);
             let found = planned.as_ref().map(|volume| home(volume).unwrap());
             let found = found.map_err(|refusal| match refusal {
-                Refusal::Unsuited(_) => "Unsuited",
-                Refusal::NodeGone(_) => "NodeGone",
-                Refusal::NoNode => "NoNode",
+                ProvisioningRefusal::Unsuited(_) => "Unsuited",
+                ProvisioningRefusal::NodeGone(_) => "NodeGone",
+                ProvisioningRefusal::NoNode => "NoNode",
             });
             assert_eq!(found, expected, "{name}");
         }
-        assert_eq!(plan(&plain(None), &class(Value::Null), &[], &[]), Err(Refusal::NoNode));
-        let made = plan(&plain(None), &class(Value::Null), &nodes, &[]).unwrap();
+        assert_eq!(
+            plan_local_volume(&plain(None), &class_with_topologies(Value::Null), &[], &[]),
+            Err(ProvisioningRefusal::NoNode)
+        );
+        let made =
+            plan_local_volume(&plain(None), &class_with_topologies(Value::Null), &nodes, &[])
+                .unwrap();
         let spec = made.spec.as_ref().unwrap();
         assert_eq!(spec.local.as_ref().unwrap().path, "/data/volumes/pvc-u1");
-        assert_eq!(meta::name(&node_of(&made, &nodes).unwrap().metadata), "a");
-        let second = plan(&plain(None), &class(Value::Null), &nodes, &[Arc::new(made)]).unwrap();
+        assert_eq!(meta::name(&find_home_node(&made, &nodes).unwrap().metadata), "a");
+        let second = plan_local_volume(
+            &plain(None),
+            &class_with_topologies(Value::Null),
+            &nodes,
+            &[Arc::new(made)],
+        )
+        .unwrap();
         assert_eq!(home(&second), Some("host-b"), "fewest volumes first");
     }
 
@@ -430,8 +470,17 @@ mod tests {
 
     #[test]
     fn only_the_request_for_storage_becomes_capacity() {
-        let claim = claim(json!({"resources": {"requests": {"storage": "1", "iops": "2"}}}), None);
-        let made = plan(&claim, &class(Value::Null), &[node("a", "east", "True")], &[]).unwrap();
+        let claim = claim_with_spec(
+            json!({"resources": {"requests": {"storage": "1", "iops": "2"}}}),
+            None,
+        );
+        let made = plan_local_volume(
+            &claim,
+            &class_with_topologies(Value::Null),
+            &[node_in_zone("a", "east", "True")],
+            &[],
+        )
+        .unwrap();
         assert_eq!(json!(made.spec.unwrap().capacity), json!({"storage": "1"}));
     }
 }

@@ -34,15 +34,15 @@ mod prepare;
 mod protection;
 mod shared;
 
-pub(crate) use attach::Attacher;
+pub(crate) use attach::AttachDetachController;
 pub(crate) use binder::VolumeBinder;
 pub(crate) use created::VolumeRecorder;
-pub(crate) use ephemeral::EphemeralVolumes;
+pub(crate) use ephemeral::EphemeralVolumeController;
 pub(crate) use external_resize::report_external_resizes;
-pub(crate) use holds::VolumeHolds;
+pub(crate) use holds::VolumeHoldController;
 pub(crate) use prepare::VolumePreparer;
-pub(crate) use protection::{ClaimProtection, VolumeProtection};
-pub(crate) use shared::SharedVolumes;
+pub(crate) use protection::{ClaimProtectionController, VolumeProtectionController};
+pub(crate) use shared::SharedVolumeController;
 
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 
@@ -61,7 +61,7 @@ fn volume_phase(volume: &PersistentVolume) -> Option<&str> {
 
 /// The uid of the claim that the volume is bound to; `None` when it is free or only
 /// reserved for a claim by name.
-fn claim_uid(volume: &PersistentVolume) -> Option<&str> {
+fn bound_claim_uid(volume: &PersistentVolume) -> Option<&str> {
     let reference = volume.spec.as_ref()?.claim_ref.as_ref()?;
     reference.uid.as_deref().filter(|uid| !uid.is_empty())
 }

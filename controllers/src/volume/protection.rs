@@ -24,33 +24,33 @@ use crate::framework::pods;
 use crate::framework::queue::Queue;
 use crate::framework::runner::{Controller, Next};
 
-pub(crate) struct ClaimProtection {
+pub(crate) struct ClaimProtectionController {
     context: Context,
 }
 
-pub(crate) struct VolumeProtection {
+pub(crate) struct VolumeProtectionController {
     context: Context,
 }
 
 /// The change to the finalizer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Plan {
+enum FinalizerChange {
     Keep,
     Add,
     Remove,
 }
 
-fn plan(deleting: bool, protected: bool, used: bool) -> Plan {
+fn plan_finalizer_change(deleting: bool, protected: bool, used: bool) -> FinalizerChange {
     match (deleting, protected) {
-        (false, false) => Plan::Add,
-        (true, true) if !used => Plan::Remove,
-        _ => Plan::Keep,
+        (false, false) => FinalizerChange::Add,
+        (true, true) if !used => FinalizerChange::Remove,
+        _ => FinalizerChange::Keep,
     }
 }
 
 /// Whether a pod keeps a claim. A pod that is shut down releases the claims that it owns,
 /// ephemeral ones and those of a surplus ordinal: in a foreground deletion it waits for them.
-fn holds(pod: &Pod, claim: &ObjectMeta) -> bool {
+fn pod_protects_claim(pod: &Pod, claim: &ObjectMeta) -> bool {
     let mut owners = claim.owner_references.iter().flatten();
     let is_owner = owners.any(|owner| owner.uid == meta::uid(&pod.metadata));
     // An ephemeral volume never uses another owner's claim of its name.
@@ -58,7 +58,7 @@ fn holds(pod: &Pod, claim: &ObjectMeta) -> bool {
     let mut named = volumes.filter_map(|volume| volume.persistent_volume_claim.as_ref());
     let is_named = named.any(|source| source.claim_name == meta::name(claim));
     let may_use = if is_owner { !is_shut_down(pod) } else { is_named };
-    may_use && pods::claims(pod).any(|used| used == Key::of(claim))
+    may_use && pods::claim_keys(pod).any(|used| used == Key::of(claim))
 }
 
 /// Whether only finalizers hold the pod. Its agent sets this when all containers have ended.
@@ -66,7 +66,7 @@ fn is_shut_down(pod: &Pod) -> bool {
     meta::is_deleting(&pod.metadata) && pod.metadata.deletion_grace_period_seconds == Some(0)
 }
 
-impl ClaimProtection {
+impl ClaimProtectionController {
     /// The controller and the queue that the caches feed.
     pub(crate) fn new(context: &Context) -> (Arc<Self>, Queue<Key>) {
         let queue = Queue::new();
@@ -74,8 +74,8 @@ impl ClaimProtection {
         queue.watches(&caches.claims, |_, new| {
             let claim = &new?.metadata;
             let protected = meta::has_finalizer(claim, CLAIM_PROTECTION);
-            let plan = plan(meta::is_deleting(claim), protected, false);
-            (plan != Plan::Keep).then(|| Key::of(claim))
+            let plan = plan_finalizer_change(meta::is_deleting(claim), protected, false);
+            (plan != FinalizerChange::Keep).then(|| Key::of(claim))
         });
         let volumes = caches.volumes.clone();
         queue.watches(&caches.volumes, move |old, _| {
@@ -87,22 +87,22 @@ impl ClaimProtection {
             let ended = old.filter(|old| {
                 new.is_none_or(|new| is_shut_down(new) || new.metadata.uid != old.metadata.uid)
             });
-            ended.map_or_else(Vec::new, |pod| pods::claims(pod).collect())
+            ended.map_or_else(Vec::new, |pod| pods::claim_keys(pod).collect())
         });
         (Arc::new(Self { context: context.clone() }), queue)
     }
 
     fn is_being_cloned(&self, claim: &PersistentVolumeClaim) -> bool {
         let volumes = self.context.caches.volumes.all();
-        let wanted = volumes.iter().filter(|volume| !bound::is_released(volume));
-        let mut sources = wanted.filter_map(|volume| source_volume(volume));
+        let active = volumes.iter().filter(|volume| !bound::is_released(volume));
+        let mut sources = active.filter_map(|volume| source_volume(volume));
         sources.any(|source| volume_name(claim) == Some(source.as_str()))
     }
 
     /// Whether a pod uses the claim, according to the cache and then to the server,
     /// since a pod may be new.
-    async fn is_used(&self, claim: &ObjectMeta) -> Result<bool, Error> {
-        let uses = |pod: &Pod| holds(pod, claim);
+    async fn is_used_by_pod(&self, claim: &ObjectMeta) -> Result<bool, Error> {
+        let uses = |pod: &Pod| pod_protects_claim(pod, claim);
         let namespace = meta::namespace(claim);
         if self.context.caches.pods.in_namespace(namespace).iter().any(|pod| uses(pod)) {
             return Ok(true);
@@ -114,7 +114,7 @@ impl ClaimProtection {
     }
 }
 
-impl Controller for ClaimProtection {
+impl Controller for ClaimProtectionController {
     type Key = Key;
     const NAME: &'static str = "claim-protection";
 
@@ -122,12 +122,12 @@ impl Controller for ClaimProtection {
         let Some(claim) = self.context.caches.claims.get(key) else { return Ok(Next::OnChange) };
         let claim: &PersistentVolumeClaim = &claim;
         let used = meta::is_deleting(&claim.metadata)
-            && (self.is_being_cloned(claim) || self.is_used(&claim.metadata).await?);
-        apply(&self.context, claim, CLAIM_PROTECTION, used).await
+            && (self.is_being_cloned(claim) || self.is_used_by_pod(&claim.metadata).await?);
+        ensure_protection_finalizer(&self.context, claim, CLAIM_PROTECTION, used).await
     }
 }
 
-impl VolumeProtection {
+impl VolumeProtectionController {
     /// The controller and the queue that the caches feed.
     pub(crate) fn new(context: &Context) -> (Arc<Self>, Queue<Key>) {
         let queue = Queue::new();
@@ -137,7 +137,7 @@ impl VolumeProtection {
     }
 }
 
-impl Controller for VolumeProtection {
+impl Controller for VolumeProtectionController {
     type Key = Key;
     const NAME: &'static str = "volume-protection";
 
@@ -145,11 +145,11 @@ impl Controller for VolumeProtection {
         let Some(volume) = self.context.caches.volumes.get(key) else { return Ok(Next::OnChange) };
         let volume: &PersistentVolume = &volume;
         let used = volume_phase(volume) == Some("Bound");
-        apply(&self.context, volume, VOLUME_PROTECTION, used).await
+        ensure_protection_finalizer(&self.context, volume, VOLUME_PROTECTION, used).await
     }
 }
 
-async fn apply<K: Resource<DynamicType = ()> + DeserializeOwned>(
+async fn ensure_protection_finalizer<K: Resource<DynamicType = ()> + DeserializeOwned>(
     context: &Context,
     object: &K,
     finalizer: &str,
@@ -158,10 +158,10 @@ async fn apply<K: Resource<DynamicType = ()> + DeserializeOwned>(
     let meta = object.meta();
     let protected = meta::has_finalizer(meta, finalizer);
     let mut finalizers = meta.finalizers.clone().unwrap_or_default();
-    match plan(meta::is_deleting(meta), protected, used) {
-        Plan::Keep => return Ok(Next::OnChange),
-        Plan::Add => finalizers.push(finalizer.to_owned()),
-        Plan::Remove => finalizers.retain(|one| one != finalizer),
+    match plan_finalizer_change(meta::is_deleting(meta), protected, used) {
+        FinalizerChange::Keep => return Ok(Next::OnChange),
+        FinalizerChange::Add => finalizers.push(finalizer.to_owned()),
+        FinalizerChange::Remove => finalizers.retain(|name| name != finalizer),
     }
     let patch = json!({"metadata": {"finalizers": finalizers}});
     context.patch(object, patch, false).await?;
@@ -176,14 +176,18 @@ mod tests {
     #[test]
     fn the_finalizer_of_a_deleted_object_is_removed_after_its_last_use() {
         let cases = [
-            ((false, true, false), Plan::Keep),
-            ((false, false, false), Plan::Add),
-            ((true, true, true), Plan::Keep),
-            ((true, true, false), Plan::Remove),
-            ((true, false, false), Plan::Keep),
+            ((false, true, false), FinalizerChange::Keep),
+            ((false, false, false), FinalizerChange::Add),
+            ((true, true, true), FinalizerChange::Keep),
+            ((true, true, false), FinalizerChange::Remove),
+            ((true, false, false), FinalizerChange::Keep),
         ];
         for ((deleting, protected, used), expected) in cases {
-            assert_eq!(plan(deleting, protected, used), expected, "{deleting} {protected} {used}");
+            assert_eq!(
+                plan_finalizer_change(deleting, protected, used),
+                expected,
+                "{deleting} {protected} {used}"
+            );
         }
     }
 
@@ -196,19 +200,26 @@ mod tests {
             {"name": "c", "emptyDir": {}},
         ]});
         pod.spec = Some(serde_json::from_value(spec).unwrap());
-        assert_eq!(pods::claims(&pod).count(), 0);
+        assert_eq!(pods::claim_keys(&pod).count(), 0);
         pod.spec.as_mut().unwrap().node_name = Some("n".into());
-        let names: Vec<String> = pods::claims(&pod).map(|key| key.name).collect();
+        let names: Vec<String> = pods::claim_keys(&pod).map(|key| key.name).collect();
         assert_eq!(names, ["data", "web-b"]);
-        assert!(!holds(&pod, &testing::meta("web-b")), "it only has the name");
+        assert!(!pod_protects_claim(&pod, &testing::meta("web-b")), "it only has the name");
 
         pod.metadata.deletion_timestamp = Some(meta::time(meta::now()));
         let other = ObjectMeta { name: Some("data".into()), ..pod.metadata.clone() };
         let owners = vec![meta::controller_reference(&pod)];
-        let own = ObjectMeta { owner_references: Some(owners), ..other.clone() };
-        for (grace, claim, held) in [(30, &own, true), (0, &other, true), (0, &own, false)] {
+        let owned = ObjectMeta { owner_references: Some(owners), ..other.clone() };
+        for (grace, claim, is_protected) in
+            [(30, &owned, true), (0, &other, true), (0, &owned, false)]
+        {
             pod.metadata.deletion_grace_period_seconds = Some(grace);
-            assert_eq!(holds(&pod, claim), held, "{grace} {:?}", claim.owner_references);
+            assert_eq!(
+                pod_protects_claim(&pod, claim),
+                is_protected,
+                "{grace} {:?}",
+                claim.owner_references
+            );
         }
     }
 }

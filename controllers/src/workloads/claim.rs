@@ -22,7 +22,7 @@ use crate::framework::meta;
 
 /// The sorted candidates.
 #[derive(Debug, PartialEq)]
-pub(crate) struct Claim<T> {
+pub(crate) struct ClaimPlan<T> {
     /// Owned and matching, whether being deleted or not.
     pub(crate) owned: Vec<Arc<T>>,
     /// Matching and without a controller.
@@ -34,25 +34,32 @@ pub(crate) struct Claim<T> {
 /// Sorts `candidates` for the owner of `uid`. An owner that is being deleted
 /// adopts nothing.
 pub(crate) fn plan_claim<T: Resource>(
-    uid: &str,
-    owner_deleting: bool,
+    owner_uid: &str,
+    owner_is_terminating: bool,
     selector: &Selector,
     candidates: Vec<Arc<T>>,
-) -> Claim<T> {
-    let mut claim = Claim { owned: Vec::new(), adopt: Vec::new(), release: Vec::new() };
+) -> ClaimPlan<T> {
+    let mut claim = ClaimPlan { owned: Vec::new(), adopt: Vec::new(), release: Vec::new() };
     for candidate in candidates {
-        let object = candidate.meta();
-        let matches = meta::selects(selector, object);
-        match meta::controller_of(object) {
-            Some(owner) if owner.uid != uid => {}
-            Some(_) if matches => claim.owned.push(candidate),
-            // The garbage collector handles the dependents of a deleted owner.
-            Some(_) if owner_deleting => {}
+        let metadata = candidate.meta();
+        let matches_selector = meta::selects(selector, metadata);
+
+        match meta::controller_of(metadata) {
+            // Never take an object away from another controller.
+            Some(controller) if controller.uid != owner_uid => {}
+            // The object belongs to this owner and still matches the selector.
+            Some(_) if matches_selector => claim.owned.push(candidate),
+            // The garbage collector handles the objects of a terminating owner.
+            Some(_) if owner_is_terminating => {}
+            // The object belongs to this owner, but no longer matches the selector.
             Some(_) => claim.release.push(candidate),
-            None if matches && !owner_deleting && !meta::is_deleting(object) => {
-                claim.adopt.push(candidate)
+            // Adopt a matching orphan, unless the orphan or the owner is terminating.
+            None => {
+                let either_is_terminating = owner_is_terminating || meta::is_deleting(metadata);
+                if matches_selector && !either_is_terminating {
+                    claim.adopt.push(candidate);
+                }
             }
-            None => {}
         }
     }
     claim
@@ -63,7 +70,7 @@ pub(crate) fn plan_claim<T: Resource>(
 pub(crate) async fn apply_claim<O, T>(
     client: &Client,
     owner: &O,
-    claim: Claim<T>,
+    claim: ClaimPlan<T>,
 ) -> Result<Vec<Arc<T>>, Error>
 where
     O: Resource<DynamicType = (), Scope = NamespaceResourceScope> + DeserializeOwned,
@@ -72,36 +79,50 @@ where
     let namespace = meta::namespace(owner.meta());
     let api: Api<T> = Api::namespaced(client.clone(), namespace);
     let mut owned = claim.owned;
+
     for object in claim.release {
-        release(&api, meta::uid(owner.meta()), &object).await?;
+        release_object(&api, meta::uid(owner.meta()), &object).await?;
     }
     if claim.adopt.is_empty() {
         return Ok(owned);
     }
-    let owners: Api<O> = Api::namespaced(client.clone(), namespace);
+
+    // The cache may be stale, so ask the API server whether the owner still exists.
+    let owner_api: Api<O> = Api::namespaced(client.clone(), namespace);
     let owner_name = meta::name(owner.meta());
-    let live = ignore_not_found(owners.get(owner_name).await)
-        .doing(|| format!("get owner {owner_name}"))?;
-    let may_adopt = live
-        .is_some_and(|live| live.meta().uid == owner.meta().uid && !meta::is_deleting(live.meta()));
+    let result = owner_api.get(owner_name).await;
+    let latest_owner = ignore_not_found(result).doing(|| format!("get owner {owner_name}"))?;
+    let may_adopt = latest_owner.is_some_and(|latest| {
+        let is_same_object = latest.meta().uid == owner.meta().uid;
+        is_same_object && !meta::is_deleting(latest.meta())
+    });
     if !may_adopt {
-        // The pass must end, or it would replace the objects that a deletion has orphaned.
+        // The owner's deletion may have orphaned these objects on purpose. Stop the pass with an
+        // error, because the pass would otherwise create replacements for the orphans.
         return Err(Error::Unfinished(format!("{} {owner_name} is deleted", O::kind(&()))));
     }
+
     for object in claim.adopt {
-        owned.extend(adopt(&api, meta::controller_reference(owner), &object).await?);
+        let owner_reference = meta::controller_reference(owner);
+        if let Some(adopted) = adopt_object(&api, owner_reference, &object).await? {
+            owned.push(adopted);
+        }
     }
     Ok(owned)
 }
 
 /// Makes `owner` the controller of `object`; `None` when the object is gone.
-async fn adopt<T>(api: &Api<T>, owner: OwnerReference, object: &T) -> Result<Option<Arc<T>>, Error>
+async fn adopt_object<T>(
+    api: &Api<T>,
+    owner: OwnerReference,
+    object: &T,
+) -> Result<Option<Arc<T>>, Error>
 where
     T: Resource<DynamicType = ()> + DeserializeOwned,
 {
     let name = meta::name(object.meta());
     let mut owners = object.meta().owner_references.clone().unwrap_or_default();
-    owners.retain(|known| known.uid != owner.uid);
+    owners.retain(|reference| reference.uid != owner.uid);
     owners.push(owner);
     patch_owners(api, object, owners).await.map(|adopted| {
         debug!(name, "adopted");
@@ -109,13 +130,13 @@ where
     })
 }
 
-/// Removes the reference to the owner of `uid` from `object`.
-async fn release<T>(api: &Api<T>, uid: &str, object: &T) -> Result<(), Error>
+/// Removes the reference to the owner of `owner_uid` from `object`.
+async fn release_object<T>(api: &Api<T>, owner_uid: &str, object: &T) -> Result<(), Error>
 where
     T: Resource<DynamicType = ()> + DeserializeOwned,
 {
     let mut owners = object.meta().owner_references.clone().unwrap_or_default();
-    owners.retain(|owner| owner.uid != uid);
+    owners.retain(|owner| owner.uid != owner_uid);
     patch_owners(api, object, owners).await?;
     debug!(name = meta::name(object.meta()), "released");
     Ok(())
@@ -148,7 +169,7 @@ mod tests {
     use super::*;
     use crate::testing;
 
-    fn pod(name: &str, app: &str, owner: Option<&str>, deleting: bool) -> Arc<Pod> {
+    fn pod_with_owner(name: &str, app: &str, owner: Option<&str>, deleting: bool) -> Arc<Pod> {
         let mut pod = testing::pod(name);
         pod.metadata.labels = testing::labels(&[("app", app)]);
         pod.metadata.owner_references = owner.map(|uid| testing::controlled_by("ReplicaSet", uid));
@@ -159,14 +180,14 @@ mod tests {
     #[test]
     fn candidates_are_sorted_by_owner_and_selector() {
         let candidates = vec![
-            pod("mine", "web", Some("uid-rs"), false),
-            pod("mine-deleting", "web", Some("uid-rs"), true),
-            pod("mine-relabelled", "debug", Some("uid-rs"), false),
-            pod("both", "debug", Some("uid-rs"), true),
-            pod("foreign", "web", Some("uid-other"), false),
-            pod("orphan", "web", None, false),
-            pod("orphan-deleting", "web", None, true),
-            pod("orphan-other", "db", None, false),
+            pod_with_owner("mine", "web", Some("uid-rs"), false),
+            pod_with_owner("mine-deleting", "web", Some("uid-rs"), true),
+            pod_with_owner("mine-relabelled", "debug", Some("uid-rs"), false),
+            pod_with_owner("both", "debug", Some("uid-rs"), true),
+            pod_with_owner("foreign", "web", Some("uid-other"), false),
+            pod_with_owner("orphan", "web", None, false),
+            pod_with_owner("orphan-deleting", "web", None, true),
+            pod_with_owner("orphan-other", "db", None, false),
         ];
         let selector: Selector = [("app", "web")].into_iter().collect();
         let names = |pods: &[Arc<Pod>]| {
@@ -193,10 +214,10 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_pass_of_a_deleted_owner_ends_at_its_orphans() {
-        let (client, _) = testing::server([404]);
-        let adopt = vec![pod("orphan", "web", None, false)];
-        let claim = Claim { owned: Vec::new(), adopt, release: Vec::new() };
+    async fn a_deleted_owner_fails_to_adopt_orphans() {
+        let (client, _) = testing::fake_server([404]);
+        let adopt = vec![pod_with_owner("orphan", "web", None, false)];
+        let claim = ClaimPlan { owned: Vec::new(), adopt, release: Vec::new() };
         let claimed = apply_claim(&client, &testing::pod("owner"), claim).await;
         assert!(matches!(claimed, Err(Error::Unfinished(_))));
     }

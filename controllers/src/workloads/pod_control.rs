@@ -27,15 +27,15 @@ use crate::framework::events::Severity::{self, Normal, Warning};
 use crate::framework::expectations::Expectations;
 use crate::framework::meta::{self, Key};
 use crate::framework::pods;
-use crate::workloads::backoff::{Attempts, Progress};
+use crate::workloads::backoff::{CreationAttempts, WorkloadProgress};
 
 /// Largest number of pods that one pass creates or deletes; the events of these
 /// pods queue the next pass.
-pub(crate) const BURST: usize = 500;
+pub(crate) const MAX_PODS_PER_PASS: usize = 500;
 
 /// An action on a pod, as an event reports it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Action {
+pub(crate) enum PodAction {
     Create,
     /// Change its metadata.
     Update,
@@ -44,15 +44,23 @@ pub(crate) enum Action {
 
 /// Writes the message of an event from the action, the names of the pod and its
 /// owner, and the error if the action failed.
-pub(crate) type Wording = fn(Action, &str, &str, Option<&str>) -> String;
+pub(crate) type EventMessageFormatter = fn(PodAction, &str, &str, Option<&str>) -> String;
 
-fn plain(action: Action, pod: &str, _owner: &str, error: Option<&str>) -> String {
-    let (done, doing) = match action {
-        Action::Create => ("Created", "creating"),
-        Action::Update => ("Updated", "updating"),
-        Action::Delete => ("Deleted", "deleting"),
+fn default_event_message(
+    action: PodAction,
+    pod: &str,
+    _owner: &str,
+    error: Option<&str>,
+) -> String {
+    let (past_tense, ing_form) = match action {
+        PodAction::Create => ("Created", "creating"),
+        PodAction::Update => ("Updated", "updating"),
+        PodAction::Delete => ("Deleted", "deleting"),
     };
-    error.map_or_else(|| format!("{done} pod: {pod}"), |error| format!("Error {doing}: {error}"))
+    match error {
+        None => format!("{past_tense} pod: {pod}"),
+        Some(error) => format!("Error {ing_form}: {error}"),
+    }
 }
 
 /// Makes and deletes the pods of all objects of one workload controller.
@@ -60,23 +68,32 @@ pub(crate) struct PodControl {
     context: Context,
     /// The controller's name in events.
     component: &'static str,
-    wording: Wording,
+    /// Builds the message of the Event for each action on a pod.
+    format_message: EventMessageFormatter,
     /// Writes to the pods of each object.
     pub(crate) expectations: Expectations<Key>,
-    attempts: Mutex<HashMap<Key, Attempts>>,
+    attempts: Mutex<HashMap<Key, CreationAttempts>>,
 }
 
 impl PodControl {
     /// Pod control without expectations.
     pub(crate) fn new(context: &Context, component: &'static str) -> Self {
-        Self::worded(context, component, plain)
+        Self::with_event_messages(context, component, default_event_message)
     }
 
     /// The same, with events in other words.
-    pub(crate) fn worded(context: &Context, component: &'static str, wording: Wording) -> Self {
-        let context = context.clone();
-        let expectations = Expectations::of_pods();
-        Self { context, component, wording, expectations, attempts: Mutex::default() }
+    pub(crate) fn with_event_messages(
+        context: &Context,
+        component: &'static str,
+        format_message: EventMessageFormatter,
+    ) -> Self {
+        Self {
+            context: context.clone(),
+            component,
+            format_message,
+            expectations: Expectations::for_pods(),
+            attempts: Mutex::default(),
+        }
     }
 
     /// Forgets an object that is gone.
@@ -87,37 +104,51 @@ impl PodControl {
 
     /// Time for which `owner` must create no pod, because its last ones never ran. Every pass
     /// calls this, so that no progress goes unseen, and says whether its plan `creates` pods.
-    pub(crate) fn back_off<'a>(
+    pub(crate) fn remaining_back_off<'a>(
         &self,
         key: &Key,
         owner: &impl Resource<DynamicType = ()>,
         desired: i32,
         observed: impl IntoIterator<Item = &'a Arc<Pod>>,
-        creates: bool,
+        creates_pods: bool,
     ) -> Option<Duration> {
-        let runs = |pod: &&Arc<Pod>| pods::is_active(pod) && pods::phase(pod) == "Running";
-        let progress = Progress {
+        let is_running = |pod: &&Arc<Pod>| pods::is_active(pod) && pods::phase(pod) == "Running";
+        let progress = WorkloadProgress {
             uid: meta::uid(owner.meta()).to_owned(),
             generation: owner.meta().generation,
             desired: usize::try_from(desired).unwrap_or(0),
-            running: observed.into_iter().filter(runs).count(),
+            running: observed.into_iter().filter(is_running).count(),
         };
-        let mut all = self.attempts.lock();
+
+        // Reset the back-off if the workload's state has changed, or if the last attempt is old.
+        let mut attempts_by_workload = self.attempts.lock();
         let now = Instant::now();
-        if all.get(key).is_some_and(|attempts| !attempts.apply_to(&progress, now)) {
-            all.remove(key);
+        if let Some(attempts) = attempts_by_workload.get(key)
+            && !attempts.are_still_relevant(&progress, now)
+        {
+            attempts_by_workload.remove(key);
         }
-        if !creates {
+
+        // The back-off delays only the creation of pods.
+        if !creates_pods {
             return None;
         }
-        let rest = all.entry(key.clone()).or_insert(Attempts::new(progress, now)).rest(now)?;
+        let attempts =
+            attempts_by_workload.entry(key.clone()).or_insert(CreationAttempts::new(progress, now));
+        let remaining = attempts.remaining_back_off(now)?;
+
+        // Tell the user why the missing pods are not created yet.
         let message = "Back-off creating pods: the last ones failed or were deleted before they ran; see their status and Events";
-        self.of(key, owner).report(Warning, "ReplacementBackOff", message.into());
-        Some(rest)
+        self.for_owner(key, owner).record_owner_event(
+            Warning,
+            "ReplacementBackOff",
+            message.into(),
+        );
+        Some(remaining)
     }
 
     /// For the pods of `owner`, whose key this is.
-    pub(crate) fn of<'a, O>(&'a self, key: &'a Key, owner: &O) -> OwnedPods<'a>
+    pub(crate) fn for_owner<'a, O>(&'a self, key: &'a Key, owner: &O) -> OwnedPods<'a>
     where
         O: Resource<DynamicType = ()>,
     {
@@ -136,32 +167,36 @@ pub(crate) struct OwnedPods<'a> {
 
 /// Result of creating a pod or its claims.
 #[derive(Debug, PartialEq)]
-pub(crate) enum Made {
+pub(crate) enum CreateOutcome {
     /// The object exists.
-    Object,
+    Exists,
     /// Its namespace is being deleted and takes no new objects. That is no error.
-    Nothing,
+    NamespaceTerminating,
 }
 
 /// Makes up to [`BURST`] pods in batches that double, so that a refusal (a quota, a bad
 /// template) costs one request rather than hundreds.
-pub(crate) async fn in_batches<P, M>(
+pub(crate) async fn create_in_batches<P, M>(
     pods: impl IntoIterator<Item = P, IntoIter: Send>,
-    make: impl Fn(P) -> M,
+    create_pod: impl Fn(P) -> M,
 ) -> Result<(), Error>
 where
     P: Send,
-    M: Future<Output = Result<Made, Error>> + Send,
+    M: Future<Output = Result<CreateOutcome, Error>> + Send,
 {
-    let mut left = pods.into_iter().take(BURST).peekable();
-    let mut batch = 1;
-    while left.peek().is_some() {
-        for made in join_all(left.by_ref().take(batch).map(&make)).await {
-            if made? == Made::Nothing {
+    let mut remaining = pods.into_iter().take(MAX_PODS_PER_PASS).peekable();
+    let mut batch_size: usize = 1;
+    while remaining.peek().is_some() {
+        let requests = remaining.by_ref().take(batch_size).map(&create_pod);
+        let results = join_all(requests).await;
+
+        for result in results {
+            let outcome = result?;
+            if outcome == CreateOutcome::NamespaceTerminating {
                 return Ok(());
             }
         }
-        batch = batch.saturating_mul(2);
+        batch_size = batch_size.saturating_mul(2);
     }
     Ok(())
 }
@@ -172,21 +207,21 @@ impl OwnedPods<'_> {
     where
         P: IntoIterator<Item: Borrow<Pod> + Send, IntoIter: Send>,
     {
-        in_batches(pods, |pod| self.create_one(pod)).await
+        create_in_batches(pods, |pod| self.create_one(pod)).await
     }
 
-    pub(crate) async fn create_one(&self, pod: impl Borrow<Pod>) -> Result<Made, Error> {
+    pub(crate) async fn create_one(&self, pod: impl Borrow<Pod>) -> Result<CreateOutcome, Error> {
         let pod = pod.borrow();
         match self.api.create_for_metadata(&PostParams::default(), pod).await {
             Ok(created) => {
-                self.control.expectations.wrote(self.key, &created);
+                self.control.expectations.expect_write(self.key, &created);
                 if let Some(attempts) = self.control.attempts.lock().get_mut(self.key) {
-                    attempts.note(Instant::now());
+                    attempts.record_created_pod(Instant::now());
                 }
-                self.record(Action::Create, meta::name(&created), None);
-                Ok(Made::Object)
+                self.record_pod_action(PodAction::Create, meta::name(&created), None);
+                Ok(CreateOutcome::Exists)
             }
-            Err(err) if is_namespace_terminating(&err) => Ok(Made::Nothing),
+            Err(err) if is_namespace_terminating(&err) => Ok(CreateOutcome::NamespaceTerminating),
             // An earlier request took effect although it failed, or another owner has a
             // pod of this name.
             Err(err) if is_already_exists(&err) => {
@@ -194,11 +229,15 @@ impl OwnedPods<'_> {
                 Err(Error::Unfinished(format!("there is a pod {name} already")))
             }
             Err(err) => {
+                // A pod with `generateName` has no name yet, so report the prefix of its name.
                 let prefix = pod.metadata.generate_name.as_deref().unwrap_or_default();
                 let name = pod.metadata.name.as_deref().unwrap_or(prefix);
-                self.record(Action::Create, name, Some(&chain(&err)));
-                if !matches!(&err, kube::Error::Api(status) if status.code < 500) {
-                    self.expect_pods_like(pod).await;
+                self.record_pod_action(PodAction::Create, name, Some(&chain(&err)));
+
+                // After a server error or a lost response, the pod may exist despite the error.
+                let was_rejected = matches!(&err, kube::Error::Api(status) if status.code < 500);
+                if !was_rejected {
+                    self.expect_pods_with_same_labels(pod).await;
                 }
                 Err(err).doing(|| format!("create pod {}/{name}", self.key.namespace))
             }
@@ -207,60 +246,75 @@ impl OwnedPods<'_> {
 
     /// Expects the cache to show all pods with the labels of `pod`. A creation without an
     /// answer may have taken effect, and the next pass would repeat it under another name.
-    async fn expect_pods_like(&self, pod: &Pod) {
+    async fn expect_pods_with_same_labels(&self, pod: &Pod) {
         let labels = pod.metadata.labels.iter().flatten();
-        let labels: Vec<_> = labels.map(|(key, value)| format!("{key}={value}")).collect();
-        // Without the server the next pass can make no pod either.
-        let found = self.api.list(&ListParams::default().labels(&labels.join(","))).await;
-        for pod in found.iter().flatten() {
-            self.control.expectations.wrote(self.key, &pod.metadata);
+        let requirements: Vec<_> = labels.map(|(key, value)| format!("{key}={value}")).collect();
+        let params = ListParams::default().labels(&requirements.join(","));
+
+        // Ignore a failure. Without the API server, the next pass cannot create a pod either.
+        let Ok(similar_pods) = self.api.list(&params).await else { return };
+        for similar_pod in &similar_pods {
+            self.control.expectations.expect_write(self.key, &similar_pod.metadata);
         }
     }
 
     /// Deletes up to [`BURST`] pods at once. Pods that are gone already are no
     /// error.
     pub(crate) async fn delete(&self, pods: &[Arc<Pod>]) -> Result<(), Error> {
-        join_all(pods.iter().take(BURST).map(|pod| self.delete_one(pod)))
-            .await
-            .into_iter()
-            .collect()
+        let requests = pods.iter().take(MAX_PODS_PER_PASS).map(|pod| self.delete_one(pod));
+        let results = join_all(requests).await;
+        results.into_iter().collect()
     }
 
     async fn delete_one(&self, pod: &Pod) -> Result<(), Error> {
         let name = meta::name(&pod.metadata);
         let uid = meta::uid(&pod.metadata);
-        // The cache may show the deletion before the answer arrives.
-        self.control.expectations.deleting(self.key, uid);
-        let params = DeleteParams::default().preconditions(meta::identity(&pod.metadata));
-        let Err(err) = self.api.delete(name, &params).await else {
-            self.record(Action::Delete, name, None);
-            return Ok(());
-        };
-        self.control.expectations.kept(self.key, uid);
-        if is_not_found(&err) {
-            return Ok(());
+
+        // Expect the deletion first, because the cache may show it before the response arrives.
+        self.control.expectations.expect_deletion(self.key, uid);
+
+        let params =
+            DeleteParams::default().preconditions(meta::same_uid_preconditions(&pod.metadata));
+        match self.api.delete(name, &params).await {
+            Ok(_) => {
+                self.record_pod_action(PodAction::Delete, name, None);
+                Ok(())
+            }
+            Err(err) => {
+                // The request failed, so the next pass must not wait for this deletion.
+                self.control.expectations.cancel_expected_deletion(self.key, uid);
+                if is_not_found(&err) {
+                    return Ok(());
+                }
+                self.record_pod_action(PodAction::Delete, name, Some(&chain(&err)));
+                Err(err).doing(|| format!("delete pod {}/{name}", self.key.namespace))
+            }
         }
-        self.record(Action::Delete, name, Some(&chain(&err)));
-        Err(err).doing(|| format!("delete pod {}/{name}", self.key.namespace))
     }
 
     /// Records an event for an action on the pod `name`, and its error if it failed.
-    pub(crate) fn record(&self, action: Action, name: &str, error: Option<&str>) {
+    pub(crate) fn record_pod_action(&self, action: PodAction, name: &str, error: Option<&str>) {
         let reason = match (action, error) {
-            (Action::Create, None) => reasons::SUCCESSFUL_CREATE,
-            (Action::Create, Some(_)) => reasons::FAILED_CREATE,
-            (Action::Update, None) => "SuccessfulUpdate",
-            (Action::Update, Some(_)) => "FailedUpdate",
-            (Action::Delete, None) => "SuccessfulDelete",
-            (Action::Delete, Some(_)) => "FailedDelete",
+            (PodAction::Create, None) => reasons::SUCCESSFUL_CREATE,
+            (PodAction::Create, Some(_)) => reasons::FAILED_CREATE,
+            (PodAction::Update, None) => "SuccessfulUpdate",
+            (PodAction::Update, Some(_)) => "FailedUpdate",
+            (PodAction::Delete, None) => "SuccessfulDelete",
+            (PodAction::Delete, Some(_)) => "FailedDelete",
         };
-        let owner = self.owner.name.as_deref().unwrap_or_default();
-        let message = (self.control.wording)(action, name, owner, error);
-        self.report(error.map_or(Normal, |_| Warning), reason, message);
+        let severity = if error.is_some() { Warning } else { Normal };
+        let owner_name = self.owner.name.as_deref().unwrap_or_default();
+        let message = (self.control.format_message)(action, name, owner_name, error);
+        self.record_owner_event(severity, reason, message);
     }
 
     /// Records an event of the pods' owner.
-    pub(crate) fn report(&self, severity: Severity, reason: &'static str, message: String) {
+    pub(crate) fn record_owner_event(
+        &self,
+        severity: Severity,
+        reason: &'static str,
+        message: String,
+    ) {
         let control = self.control;
         control.context.events.record(control.component, &self.owner, severity, reason, message);
     }
@@ -272,49 +326,50 @@ mod tests {
     use crate::testing;
 
     #[tokio::test]
-    async fn only_a_creation_with_an_unknown_outcome_is_looked_for() {
-        for (code, requests) in [(403, 1), (504, 2)] {
-            let (client, asked) = testing::server([code, 200]);
+    async fn pods_are_listed_only_after_a_creation_with_an_unknown_outcome() {
+        for (code, expected_requests) in [(403, 1), (504, 2)] {
+            let (client, sent_requests) = testing::fake_server([code, 200]);
             let control = PodControl::new(&testing::context(client), "test");
             let key = Key::new("default", "web");
             let pod = testing::pod("web");
-            assert!(control.of(&key, &pod).create_one(&pod).await.is_err());
-            assert_eq!(asked.lock().len(), requests, "{code}");
+            assert!(control.for_owner(&key, &pod).create_one(&pod).await.is_err());
+            assert_eq!(sent_requests.lock().len(), expected_requests, "{code}");
         }
     }
 
     #[tokio::test]
     async fn a_pass_makes_and_deletes_a_bounded_number_of_pods() {
-        let (client, asked) = testing::server([200]);
+        let (client, sent_requests) = testing::fake_server([200]);
         let control = PodControl::new(&testing::context(client), "test");
         let key = Key::new("default", "web");
         let pod = testing::pod("web");
-        let pods = control.of(&key, &pod);
+        let pods = control.for_owner(&key, &pod);
         pods.create(std::iter::repeat_n(&pod, usize::MAX)).await.unwrap();
-        assert_eq!(asked.lock().len(), BURST);
-        let many: Vec<_> = (0..2 * BURST).map(|_| Arc::new(pod.clone())).collect();
+        assert_eq!(sent_requests.lock().len(), MAX_PODS_PER_PASS);
+        let many: Vec<_> = (0..2 * MAX_PODS_PER_PASS).map(|_| Arc::new(pod.clone())).collect();
         pods.delete(&many).await.unwrap();
-        assert_eq!(asked.lock().len(), 2 * BURST);
+        assert_eq!(sent_requests.lock().len(), 2 * MAX_PODS_PER_PASS);
     }
 
     #[tokio::test(start_paused = true)]
     async fn pods_that_never_run_are_replaced_ever_more_slowly() {
-        let control = PodControl::new(&testing::context(testing::server([200]).0), "test");
+        let control = PodControl::new(&testing::context(testing::fake_server([200]).0), "test");
         let key = Key::new("default", "web");
         let pod = testing::pod("web");
         let running = ["a"; 8].map(|name| Arc::new(testing::ready_pod(name, testing::at(0))));
-        let back_off = |count: usize| control.back_off(&key, &pod, 10, &running[..count], true);
-        let mut rests = Vec::new();
+        let back_off =
+            |count: usize| control.remaining_back_off(&key, &pod, 10, &running[..count], true);
+        let mut delays = Vec::new();
         for _ in 0..13 {
-            let rest = back_off(7).unwrap_or_default();
-            rests.push(rest.as_secs());
-            tokio::time::advance(rest).await;
+            let delay = back_off(7).unwrap_or_default();
+            delays.push(delay.as_secs());
+            tokio::time::advance(delay).await;
             for _ in 7..10 {
                 assert_eq!(back_off(7), None);
-                control.of(&key, &pod).create_one(&pod).await.unwrap();
+                control.for_owner(&key, &pod).create_one(&pod).await.unwrap();
             }
         }
-        assert_eq!(rests, [0, 0, 0, 0, 0, 1, 2, 4, 8, 16, 32, 60, 60]);
+        assert_eq!(delays, [0, 0, 0, 0, 0, 1, 2, 4, 8, 16, 32, 60, 60]);
         assert_eq!(back_off(8), None, "a pod has started");
     }
 }

@@ -21,85 +21,87 @@ pub(crate) enum ScaleError {
     #[error("group {:?}: {}", .0, chain(.1))]
     Discovery(String, kube::Error),
     #[error("no matches for kind {kind:?} in group {group:?}")]
-    NoKind { kind: String, group: String },
+    UnknownKind { kind: String, group: String },
     #[error("invalid resource name {0:?}")]
-    Name(String),
+    InvalidName(String),
     #[error("{}", chain(.0))]
     Request(kube::Error),
 }
 
 /// Reads and writes the subresource `scale` of any kind that has one.
-pub(crate) struct Targets {
+pub(crate) struct ScaleClient {
     client: Client,
     /// Resources by group and kind, as discovered.
-    known: Mutex<HashMap<(String, String), ApiResource>>,
+    discovered: Mutex<HashMap<(String, String), ApiResource>>,
 }
 
-impl Targets {
+impl ScaleClient {
     /// Nothing is discovered yet.
     pub(crate) fn new(client: Client) -> Self {
-        Self { client, known: Mutex::default() }
+        Self { client, discovered: Mutex::default() }
     }
 
     /// The resource of a kind, in the most stable version that has it.
-    pub(crate) async fn resource(
+    pub(crate) async fn discover_resource(
         &self,
         api_version: &str,
         kind: &str,
     ) -> Result<ApiResource, ScaleError> {
         let (group, _) = split_api_version(api_version);
         let key = (group.to_owned(), kind.to_owned());
-        let known = self.known.lock().get(&key).cloned();
-        if let Some(known) = known {
-            return Ok(known);
+        let cached = self.discovered.lock().get(&key).cloned();
+        if let Some(resource) = cached {
+            return Ok(resource);
         }
-        let served = discovery::group(&self.client, group).await;
-        let served = served.map_err(|error| ScaleError::Discovery(group.into(), error))?;
+        let api_group = discovery::group(&self.client, group)
+            .await
+            .map_err(|error| ScaleError::Discovery(group.into(), error))?;
         let mut resources =
-            served.versions().flat_map(|version| served.versioned_resources(version));
+            api_group.versions().flat_map(|version| api_group.versioned_resources(version));
         let Some((resource, _)) = resources.find(|(resource, _)| resource.kind == kind) else {
-            return Err(ScaleError::NoKind { kind: key.1, group: key.0 });
+            return Err(ScaleError::UnknownKind { kind: key.1, group: key.0 });
         };
-        self.known.lock().insert(key, resource.clone());
+        self.discovered.lock().insert(key, resource.clone());
         Ok(resource)
     }
 
-    async fn api(
+    async fn api_for_target(
         &self,
         namespace: &str,
         target: &CrossVersionObjectReference,
     ) -> Result<Api<DynamicObject>, ScaleError> {
         if !meta::is_path_segment(&target.name) {
-            return Err(ScaleError::Name(target.name.clone()));
+            return Err(ScaleError::InvalidName(target.name.clone()));
         }
         let api_version = target.api_version.as_deref().unwrap_or_default();
-        let resource = self.resource(api_version, &target.kind).await?;
+        let resource = self.discover_resource(api_version, &target.kind).await?;
         Ok(Api::namespaced_with(self.client.clone(), namespace, &resource))
     }
 
-    pub(crate) async fn scale(
+    pub(crate) async fn get_scale(
         &self,
         namespace: &str,
         target: &CrossVersionObjectReference,
     ) -> Result<Scale, ScaleError> {
-        let scale = self.api(namespace, target).await?.get_scale(&target.name).await;
-        scale.map_err(|error| {
+        let api = self.api_for_target(namespace, target).await?;
+        let result = api.get_scale(&target.name).await;
+        result.map_err(|error| {
             // A custom kind may have come back under another name.
-            self.known.lock().clear();
+            self.discovered.lock().clear();
             ScaleError::Request(error)
         })
     }
 
     /// Sets the number of the target's replicas.
-    pub(crate) async fn rescale(
+    pub(crate) async fn set_replicas(
         &self,
         namespace: &str,
         target: &CrossVersionObjectReference,
         replicas: i32,
     ) -> Result<(), ScaleError> {
         let patch = Patch::Merge(json!({ "spec": { "replicas": replicas } }));
-        let api = self.api(namespace, target).await?;
-        let scaled = api.patch_scale(&target.name, &PatchParams::default(), &patch).await;
-        scaled.map(drop).map_err(ScaleError::Request)
+        let api = self.api_for_target(namespace, target).await?;
+        let result = api.patch_scale(&target.name, &PatchParams::default(), &patch).await;
+        result.map(drop).map_err(ScaleError::Request)
     }
 }

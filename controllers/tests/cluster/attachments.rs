@@ -8,19 +8,19 @@ use skiff_apiserver::user::UserInfo;
 
 use crate::{Cluster, eventually, hollow, preemption};
 
-const DEFAULT: &str = "/api/v1/namespaces/default";
-const STORAGE: &str = "/apis/storage.k8s.io/v1";
+const DEFAULT_NAMESPACE_PATH: &str = "/api/v1/namespaces/default";
+const STORAGE_API_PATH: &str = "/apis/storage.k8s.io/v1";
 
-async fn send(client: &Client, method: &str, path: &str, body: Value) -> Value {
+async fn send_json_request(client: &Client, method: &str, path: &str, body: Value) -> Value {
     let media = if method == "PATCH" { "application/merge-patch+json" } else { "application/json" };
     let request = http::Request::builder().method(method).uri(path).header("content-type", media);
     client.request(request.body(body.to_string().into_bytes()).unwrap()).await.unwrap()
 }
 
-async fn shows(client: &Client, path: &str, part: &str) {
-    eventually(&format!("{part} in {path}"), || async {
+async fn wait_until_response_contains(client: &Client, path: &str, expected_text: &str) {
+    eventually(&format!("{expected_text} in {path}"), || async {
         let text = client.request_text(http::Request::get(path).body(Vec::new()).unwrap()).await;
-        text.ok()?.contains(part).then_some(())
+        text.ok()?.contains(expected_text).then_some(())
     })
     .await;
 }
@@ -29,38 +29,49 @@ async fn shows(client: &Client, path: &str, part: &str) {
 async fn a_volume_is_explained_attached_and_taken_from_a_node_out_of_service() {
     let mut cluster = Cluster::start().await;
     let client = &cluster.client.clone();
-    let _scheduler = preemption::schedule(&cluster);
-    let post = async |path: &str, body: Value| send(client, "POST", path, body).await;
-    let patch = async |path: &str, body: Value| send(client, "PATCH", path, body).await;
-    let events = format!("{DEFAULT}/events");
-    let why = format!("{DEFAULT}/pods/first/scheduling");
-    hollow::join(client, "a").await;
-    hollow::join(client, "b").await;
+    let _scheduler = preemption::start_scheduler(&cluster);
+    let post = async |path: &str, body: Value| send_json_request(client, "POST", path, body).await;
+    let patch =
+        async |path: &str, body: Value| send_json_request(client, "PATCH", path, body).await;
+    let events = format!("{DEFAULT_NAMESPACE_PATH}/events");
+    let scheduling_report = format!("{DEFAULT_NAMESPACE_PATH}/pods/first/scheduling");
+    hollow::register_node(client, "a").await;
+    hollow::register_node(client, "b").await;
     let status = json!({"allocatable": {"pods": "9"}, "volumesInUse": [unique_name("d", "h")]});
     patch("/api/v1/nodes/a/status", json!({"status": status})).await;
-    shows(client, &format!("{DEFAULT}/serviceaccounts/default"), "uid").await;
+    wait_until_response_contains(
+        client,
+        &format!("{DEFAULT_NAMESPACE_PATH}/serviceaccounts/default"),
+        "uid",
+    )
+    .await;
 
     // The pod repeats the troubles of its claim.
-    let claims = format!("{DEFAULT}/persistentvolumeclaims");
+    let claims = format!("{DEFAULT_NAMESPACE_PATH}/persistentvolumeclaims");
     let size = json!({"storage": "1Gi"});
     let spec = json!({"storageClassName": "disk", "accessModes": ["ReadWriteOnce"], "resources": {"requests": size}});
     let claim = post(&claims, json!({"metadata": {"name": "c"}, "spec": spec})).await;
     let claim = json!({"kind": "PersistentVolumeClaim", "namespace": "default", "name": "c", "uid": claim["metadata"]["uid"]});
     let pods: Api<Pod> = Api::namespaced(client.clone(), "default");
-    let on = |node: &str| {
+    let pod_spec_on_node = |node: &str| {
         json!({
             "nodeName": node, "containers": [{"name": "c", "image": "any"}],
             "volumes": [{"name": "v", "persistentVolumeClaim": {"claimName": "c"}}],
         })
     };
-    preemption::add_pod(&pods, "first", on(""), &[]).await;
-    shows(client, &why, "kubectl get storageclasses").await;
+    preemption::add_pod(&pods, "first", pod_spec_on_node(""), &[]).await;
+    wait_until_response_contains(client, &scheduling_report, "kubectl get storageclasses").await;
     let class = json!({"metadata": {"name": "disk"}, "provisioner": "d", "volumeBindingMode": "WaitForFirstConsumer"});
-    post(&format!("{STORAGE}/storageclasses"), class).await;
-    shows(client, &format!("{DEFAULT}/pods/first"), "no answer from the provisioner d").await;
+    post(&format!("{STORAGE_API_PATH}/storageclasses"), class).await;
+    wait_until_response_contains(
+        client,
+        &format!("{DEFAULT_NAMESPACE_PATH}/pods/first"),
+        "no answer from the provisioner d",
+    )
+    .await;
     let failed = json!({"metadata": {"name": "c.1"}, "involvedObject": claim, "type": "Warning", "reason": "ProvisioningFailed", "message": "pool is full"});
     post(&events, failed).await;
-    shows(client, &why, "pool is full").await;
+    wait_until_response_contains(client, &scheduling_report, "pool is full").await;
 
     // The volume is provisioned, attached and expanded.
     let spec = json!({
@@ -68,25 +79,31 @@ async fn a_volume_is_explained_attached_and_taken_from_a_node_out_of_service() {
         "claimRef": claim, "csi": {"driver": "d", "volumeHandle": "h"},
     });
     post("/api/v1/persistentvolumes", json!({"metadata": {"name": "v"}, "spec": spec})).await;
-    let [a, b] = ["a", "b"]
-        .map(|node| format!("{STORAGE}/volumeattachments/{}", attachment_name("d", "h", node)));
-    shows(client, &a, "uid").await;
-    patch(&a, json!({"metadata": {"finalizers": ["external-attacher/d"]}})).await;
-    patch(&format!("{a}/status"), json!({"status": {"attached": true}})).await;
-    shows(client, "/api/v1/nodes/a", "devicePath").await;
+    let [attachment_a, attachment_b] = ["a", "b"].map(|node| {
+        format!("{STORAGE_API_PATH}/volumeattachments/{}", attachment_name("d", "h", node))
+    });
+    wait_until_response_contains(client, &attachment_a, "uid").await;
+    patch(&attachment_a, json!({"metadata": {"finalizers": ["external-attacher/d"]}})).await;
+    patch(&format!("{attachment_a}/status"), json!({"status": {"attached": true}})).await;
+    wait_until_response_contains(client, "/api/v1/nodes/a", "devicePath").await;
     let node = cluster.server.client(UserInfo::new("system:node:a", ["system:nodes"]));
     let grown = json!({"status": {"capacity": {"storage": "2Gi"}}});
-    send(&node, "PATCH", &format!("{claims}/c/status"), grown).await;
+    send_json_request(&node, "PATCH", &format!("{claims}/c/status"), grown).await;
 
     // The next leader gives it to the other node only when the driver has detached it.
     cluster.change_leader().await;
-    preemption::add_pod(&pods, "second", on("b"), &[]).await;
-    shows(client, &events, "already used by pod(s) first").await;
+    preemption::add_pod(&pods, "second", pod_spec_on_node("b"), &[]).await;
+    wait_until_response_contains(client, &events, "already used by pod(s) first").await;
     let taint = json!({"key": "node.kubernetes.io/out-of-service", "effect": "NoExecute"});
     patch("/api/v1/nodes/a", json!({"spec": {"taints": [taint]}})).await;
-    shows(client, &events, "being detached from node a").await;
-    assert!(client.request_text(http::Request::get(&b).body(Vec::new()).unwrap()).await.is_err());
-    patch(&a, json!({"metadata": {"finalizers": null}})).await;
-    shows(client, &b, "uid").await;
+    wait_until_response_contains(client, &events, "being detached from node a").await;
+    assert!(
+        client
+            .request_text(http::Request::get(&attachment_b).body(Vec::new()).unwrap())
+            .await
+            .is_err()
+    );
+    patch(&attachment_a, json!({"metadata": {"finalizers": null}})).await;
+    wait_until_response_contains(client, &attachment_b, "uid").await;
     cluster.stop().await;
 }

@@ -14,7 +14,7 @@ use crate::{Cluster, eventually, hollow, typed};
 async fn an_autoscaler_keeps_its_target_within_bounds() {
     let cluster = Cluster::start().await;
     let client = &cluster.client;
-    let (_, nodes) = hollow::start(client).await;
+    let (_, nodes) = hollow::start_two_nodes(client).await;
     let deployments: Api<Deployment> = Api::namespaced(client.clone(), "default");
     let autoscalers: Api<HorizontalPodAutoscaler> = Api::namespaced(client.clone(), "default");
     deployments.create(&PostParams::default(), &deployment("web", 1, "web:1")).await.unwrap();
@@ -24,23 +24,23 @@ async fn an_autoscaler_keeps_its_target_within_bounds() {
             "scaleTargetRef": { "apiVersion": "apps/v1", "kind": "Deployment", "name": "web" } },
     }));
     autoscalers.create(&PostParams::default(), &autoscaler).await.unwrap();
-    let replicas = async |expected| {
+    let wait_for_replicas = async |expected| {
         eventually(&format!("{expected} replicas"), || async {
             let spec = deployments.get("web").await.unwrap().spec.unwrap();
             (spec.replicas == Some(expected)).then_some(())
         })
         .await;
     };
-    let condition = async |type_: &str, expected: &str| {
+    let wait_for_condition = async |type_: &str, expected: &str| {
         eventually(&format!("{type_}: {expected}"), || async {
             let conditions = autoscalers.get("web").await.unwrap().status?.conditions?;
-            let condition = conditions.into_iter().find(|one| one.type_ == type_)?;
+            let condition = conditions.into_iter().find(|condition| condition.type_ == type_)?;
             (condition.reason.as_deref() == Some(expected)).then_some(())
         })
         .await;
     };
-    replicas(2).await;
-    condition("AbleToScale", "SucceededRescale").await;
+    wait_for_replicas(2).await;
+    wait_for_condition("AbleToScale", "SucceededRescale").await;
 
     // A change of the spec is looked at without delay.
     let params = PatchParams::default();
@@ -48,11 +48,11 @@ async fn an_autoscaler_keeps_its_target_within_bounds() {
         autoscalers.patch("web", &params, &Patch::Merge(patch)).await.unwrap();
     };
     patch(json!({ "spec": { "maxReplicas": 5 } })).await;
-    condition("ScalingActive", "FailedGetResourceMetric").await;
+    wait_for_condition("ScalingActive", "FailedGetResourceMetric").await;
     patch(json!({ "spec": { "minReplicas": 1, "maxReplicas": 1 } })).await;
-    replicas(1).await;
+    wait_for_replicas(1).await;
     patch(json!({ "spec": { "scaleTargetRef": { "name": "other" } } })).await;
-    condition("AbleToScale", "FailedGetScale").await;
+    wait_for_condition("AbleToScale", "FailedGetScale").await;
     nodes.abort();
     cluster.stop().await;
 }

@@ -9,15 +9,16 @@ use serde_json::json;
 use crate::workloads::deployment;
 use crate::{Cluster, eventually, hollow, typed};
 
-async fn settled(client: &Client, namespace: &str, pods: usize) {
+async fn wait_for_pod_count(client: &Client, namespace: &str, expected_count: usize) {
     let api: Api<Pod> = Api::namespaced(client.clone(), namespace);
     eventually("pods", || async {
-        (api.list(&ListParams::default()).await.unwrap().items.len() == pods).then_some(())
+        (api.list(&ListParams::default()).await.unwrap().items.len() == expected_count)
+            .then_some(())
     })
     .await;
 }
 
-async fn sets(client: &Client) -> Vec<ReplicaSet> {
+async fn list_replica_sets(client: &Client) -> Vec<ReplicaSet> {
     let api: Api<ReplicaSet> = Api::namespaced(client.clone(), "default");
     api.list(&ListParams::default()).await.unwrap().items
 }
@@ -26,21 +27,21 @@ async fn sets(client: &Client) -> Vec<ReplicaSet> {
 async fn dependents_are_deleted_with_their_owner() {
     let cluster = Cluster::start().await;
     let client = &cluster.client;
-    let (_, nodes) = hollow::start(client).await;
+    let (_, nodes) = hollow::start_two_nodes(client).await;
     let deployments: Api<Deployment> = Api::namespaced(client.clone(), "default");
     for (name, params) in
         [("back", DeleteParams::background()), ("fore", DeleteParams::foreground())]
     {
         deployments.create(&PostParams::default(), &deployment(name, 2, "web:1")).await.unwrap();
-        settled(client, "default", 2).await;
+        wait_for_pod_count(client, "default", 2).await;
         deployments.delete(name, &params).await.unwrap();
         eventually(name, || async {
-            let gone =
-                deployments.get_opt(name).await.unwrap().is_none() && sets(client).await.is_empty();
+            let gone = deployments.get_opt(name).await.unwrap().is_none()
+                && list_replica_sets(client).await.is_empty();
             gone.then_some(())
         })
         .await;
-        settled(client, "default", 0).await;
+        wait_for_pod_count(client, "default", 0).await;
     }
     nodes.abort();
     cluster.stop().await;
@@ -50,23 +51,23 @@ async fn dependents_are_deleted_with_their_owner() {
 async fn orphans_stay_and_are_adopted() {
     let cluster = Cluster::start().await;
     let client = &cluster.client;
-    let (_, nodes) = hollow::start(client).await;
+    let (_, nodes) = hollow::start_two_nodes(client).await;
     let deployments: Api<Deployment> = Api::namespaced(client.clone(), "default");
     deployments.create(&PostParams::default(), &deployment("web", 2, "web:1")).await.unwrap();
-    settled(client, "default", 2).await;
+    wait_for_pod_count(client, "default", 2).await;
     deployments.delete("web", &DeleteParams::orphan()).await.unwrap();
     eventually("the orphaned set", || async {
         let gone = deployments.get_opt("web").await.unwrap().is_none();
-        let sets = sets(client).await;
+        let sets = list_replica_sets(client).await;
         (gone && sets.len() == 1 && sets[0].owner_references().is_empty()).then_some(())
     })
     .await;
-    settled(client, "default", 2).await;
+    wait_for_pod_count(client, "default", 2).await;
 
     let adopter =
         deployments.create(&PostParams::default(), &deployment("web", 2, "web:1")).await.unwrap();
     eventually("adoption", || async {
-        let sets = sets(client).await;
+        let sets = list_replica_sets(client).await;
         let adopted = sets.len() == 1
             && sets[0]
                 .owner_references()
@@ -75,7 +76,7 @@ async fn orphans_stay_and_are_adopted() {
         adopted.then_some(())
     })
     .await;
-    settled(client, "default", 2).await;
+    wait_for_pod_count(client, "default", 2).await;
     nodes.abort();
     cluster.stop().await;
 }
@@ -91,11 +92,11 @@ async fn references_to_missing_owners_are_removed() {
         async move { maps.create(&PostParams::default(), &map).await.unwrap() }
     };
     let owner = create("owner", json!([])).await;
-    let real = json!({ "apiVersion": "v1", "kind": "ConfigMap", "name": "owner", "uid": owner.metadata.uid });
-    let lost = json!({ "apiVersion": "v1", "kind": "ConfigMap", "name": "owner", "uid": "00000000-0000-0000-0000-000000000000" });
+    let existing_owner = json!({ "apiVersion": "v1", "kind": "ConfigMap", "name": "owner", "uid": owner.metadata.uid });
+    let missing_owner = json!({ "apiVersion": "v1", "kind": "ConfigMap", "name": "owner", "uid": "00000000-0000-0000-0000-000000000000" });
     let lower_case = json!({ "apiVersion": "v1", "kind": "configmap", "name": "x", "uid": "1" });
-    create("both", json!([real, lost, lower_case])).await;
-    create("only-lost", json!([lost])).await;
+    create("both", json!([existing_owner, missing_owner, lower_case])).await;
+    create("only-lost", json!([missing_owner])).await;
     eventually("the object without an owner to go", || async {
         maps.get_opt("only-lost").await.unwrap().is_none().then_some(())
     })
@@ -106,8 +107,8 @@ async fn references_to_missing_owners_are_removed() {
     .await;
 
     // The reference that is left does not block, and a finalizer holds its owner.
-    let hold = Patch::Merge(json!({ "metadata": { "finalizers": ["example.com/hold"] } }));
-    maps.patch("owner", &PatchParams::default(), &hold).await.unwrap();
+    let add_finalizer = Patch::Merge(json!({ "metadata": { "finalizers": ["example.com/hold"] } }));
+    maps.patch("owner", &PatchParams::default(), &add_finalizer).await.unwrap();
     maps.delete("owner", &DeleteParams::foreground()).await.unwrap();
     eventually("the dependent to go before its owner", || async {
         maps.get_opt("both").await.unwrap().is_none().then_some(())
@@ -120,18 +121,18 @@ async fn references_to_missing_owners_are_removed() {
 async fn a_namespace_is_deleted_after_its_content() {
     let cluster = Cluster::start().await;
     let client = &cluster.client;
-    let (_, nodes) = hollow::start(client).await;
+    let (_, nodes) = hollow::start_two_nodes(client).await;
     let namespaces: Api<Namespace> = Api::all(client.clone());
     let shop: Namespace =
         typed(json!({ "apiVersion": "v1", "kind": "Namespace", "metadata": { "name": "shop" } }));
     namespaces.create(&PostParams::default(), &shop).await.unwrap();
     let deployments: Api<Deployment> = Api::namespaced(client.clone(), "shop");
     deployments.create(&PostParams::default(), &deployment("web", 3, "web:1")).await.unwrap();
-    settled(client, "shop", 3).await;
+    wait_for_pod_count(client, "shop", 3).await;
     let maps: Api<ConfigMap> = Api::namespaced(client.clone(), "shop");
-    let held: ConfigMap = typed(json!({ "apiVersion": "v1", "kind": "ConfigMap",
+    let map_with_finalizer: ConfigMap = typed(json!({ "apiVersion": "v1", "kind": "ConfigMap",
         "metadata": { "name": "held", "finalizers": ["example.com/hold"] } }));
-    maps.create(&PostParams::default(), &held).await.unwrap();
+    maps.create(&PostParams::default(), &map_with_finalizer).await.unwrap();
 
     namespaces.delete("shop", &DeleteParams::default()).await.unwrap();
     eventually("the condition that names the finalizer", || async {

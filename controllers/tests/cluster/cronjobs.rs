@@ -35,40 +35,41 @@ async fn a_run_starts_once_though_the_leader_dies_before_it_is_recorded() {
         .await
         .unwrap();
 
-    let status = async |what: &str, accept: fn(&CronJobStatus) -> bool| {
+    let wait_for_status = async |what: &str, accept: fn(&CronJobStatus) -> bool| {
         eventually(what, || async { crons.get("new-year").await.unwrap().status.filter(&accept) })
             .await
     };
-    let started = status("the run", |status| status.active.is_some()).await;
-    let at = started.last_schedule_time.unwrap().0;
-    let job = jobs.get(&format!("new-year-{}", at.as_second() / 60)).await.unwrap();
+    let started = wait_for_status("the run", |status| status.active.is_some()).await;
+    let scheduled_at = started.last_schedule_time.unwrap().0;
+    let job = jobs.get(&format!("new-year-{}", scheduled_at.as_second() / 60)).await.unwrap();
     assert_eq!(
         job.annotations()["batch.kubernetes.io/cronjob-scheduled-timestamp"],
-        at.to_string()
+        scheduled_at.to_string()
     );
 
     // A leader that ends loses the events that it has not written yet.
     let events: Api<Event> = Api::namespaced(cluster.client.clone(), "default");
     let created =
         ListParams::default().fields("reason=SuccessfulCreate,involvedObject.name=new-year");
-    let starts = async || events.list(&created).await.unwrap().items.len();
-    eventually("the event", || async { (starts().await == 1).then_some(()) }).await;
+    let count_start_events = async || events.list(&created).await.unwrap().items.len();
+    eventually("the event", || async { (count_start_events().await == 1).then_some(()) }).await;
 
     cluster.stop_controllers().await;
     crons.patch_status("new-year", &params, &patch(long_ago)).await.unwrap();
     let now = jiff::Timestamp::now();
-    let is = |type_| json!({ "type": type_, "status": "True" });
+    let true_condition = |type_| json!({ "type": type_, "status": "True" });
     let ended = json!({ "status": { "startTime": now, "completionTime": now, "succeeded": 1,
-        "conditions": [is("SuccessCriteriaMet"), is("Complete")] } });
+        "conditions": [true_condition("SuccessCriteriaMet"), true_condition("Complete")] } });
     jobs.patch_status(&job.name_any(), &params, &patch(ended)).await.unwrap();
     cluster.start_controllers();
 
-    let recorded = status("the record", |status| status.last_successful_time.is_some()).await;
-    assert_eq!((recorded.last_schedule_time.unwrap().0, recorded.active), (at, None));
+    let recorded =
+        wait_for_status("the record", |status| status.last_successful_time.is_some()).await;
+    assert_eq!((recorded.last_schedule_time.unwrap().0, recorded.active), (scheduled_at, None));
     eventually("the history to be cleared", || async {
         jobs.list(&ListParams::default()).await.unwrap().items.is_empty().then_some(())
     })
     .await;
-    assert_eq!(starts().await, 1, "the run started twice");
+    assert_eq!(count_start_events().await, 1, "the run started twice");
     cluster.stop().await;
 }

@@ -7,18 +7,18 @@ use skiff_test_needs::scaled;
 
 use crate::{Cluster, eventually, fast_forward};
 
-const DEFINITIONS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
-const NAMESPACE: &str = "/api/v1/namespaces/shop";
+const CRDS_PATH: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
+const NAMESPACE_PATH: &str = "/api/v1/namespaces/shop";
 
-fn map(name: &str) -> String {
-    format!("{NAMESPACE}/configmaps/{name}")
+fn config_map_path(name: &str) -> String {
+    format!("{NAMESPACE_PATH}/configmaps/{name}")
 }
 
-fn database(version: &str, name: &str) -> String {
+fn database_path(version: &str, name: &str) -> String {
     format!("/apis/example.com/{version}/namespaces/shop/databases/{name}")
 }
 
-fn owned_by(owner: &Value) -> Value {
+fn metadata_owned_by(owner: &Value) -> Value {
     json!({"ownerReferences": [{
         "apiVersion": owner["apiVersion"], "kind": owner["kind"], "controller": true,
         "name": owner["metadata"]["name"], "uid": owner["metadata"]["uid"],
@@ -26,7 +26,7 @@ fn owned_by(owner: &Value) -> Value {
 }
 
 /// A conversion webhook without a Service.
-fn dead_webhook() -> Value {
+fn unreachable_webhook_conversion() -> Value {
     json!({"strategy": "Webhook", "webhook": {
         "conversionReviewVersions": ["v1"],
         "clientConfig": {"service": {"namespace": "default", "name": "uninstalled"}},
@@ -34,36 +34,38 @@ fn dead_webhook() -> Value {
 }
 
 impl Cluster {
-    async fn with_shop() -> Self {
+    async fn start_with_shop_namespace() -> Self {
         let cluster = Self::start().await;
-        cluster.apply(NAMESPACE, json!({"apiVersion": "v1", "kind": "Namespace"})).await;
+        cluster
+            .apply_object(NAMESPACE_PATH, json!({"apiVersion": "v1", "kind": "Namespace"}))
+            .await;
         cluster
     }
 
-    async fn apply(&self, path: &str, mut object: Value) -> Value {
+    async fn apply_object(&self, path: &str, mut object: Value) -> Value {
         object["metadata"]["name"] = json!(path.rsplit('/').next());
         let request = http::Request::patch(format!("{path}?fieldManager=test"))
             .header("content-type", "application/apply-patch+yaml");
         self.client.request(request.body(object.to_string().into()).unwrap()).await.unwrap()
     }
 
-    async fn get(&self, path: &str) -> Option<Value> {
+    async fn get_object(&self, path: &str) -> Option<Value> {
         match self.client.request(http::Request::get(path).body(vec![]).unwrap()).await {
             Err(kube::Error::Api(status)) if status.code == 404 => None,
-            found => Some(found.unwrap()),
+            result => Some(result.unwrap()),
         }
     }
 
-    async fn delete(&self, path: &str) {
+    async fn delete_object(&self, path: &str) {
         self.client.request_text(http::Request::delete(path).body(vec![]).unwrap()).await.unwrap();
     }
 
-    async fn gone(&self, path: &str) {
-        eventually(path, || async { self.get(path).await.is_none().then_some(()) }).await;
+    async fn wait_until_deleted(&self, path: &str) {
+        eventually(path, || async { self.get_object(path).await.is_none().then_some(()) }).await;
     }
 
     /// Applies a definition with versions that are served or not; the first is stored.
-    async fn define(&self, kind: &str, versions: &[(&str, bool)], conversion: Option<Value>) {
+    async fn apply_crd(&self, kind: &str, versions: &[(&str, bool)], conversion: Option<Value>) {
         let plural = format!("{}s", kind.to_lowercase());
         let schema = json!({"type": "object", "x-kubernetes-preserve-unknown-fields": true});
         let scale = json!({"specReplicasPath": ".spec.size", "statusReplicasPath": ".status.size"});
@@ -82,171 +84,190 @@ impl Cluster {
                 "conversion": conversion.unwrap_or(json!({"strategy": "None"})),
             },
         });
-        self.apply(&format!("{DEFINITIONS}/{plural}.example.com"), definition).await;
+        self.apply_object(&format!("{CRDS_PATH}/{plural}.example.com"), definition).await;
     }
 
     /// Creates a Database and a ConfigMap of the same name that it owns.
-    async fn add_owner(&self, version: &str, name: &str) -> Value {
+    async fn add_database_with_dependent(&self, version: &str, name: &str) -> Value {
         let api_version = format!("example.com/{version}");
         let owner = json!({"apiVersion": api_version, "kind": "Database", "spec": {"size": 3}});
-        let owner = self.apply(&database(version, name), owner).await;
-        self.add_map(name, owned_by(&owner)).await;
+        let owner = self.apply_object(&database_path(version, name), owner).await;
+        self.add_config_map(name, metadata_owned_by(&owner)).await;
         owner
     }
 
-    async fn add_map(&self, name: &str, metadata: Value) -> Value {
+    async fn add_config_map(&self, name: &str, metadata: Value) -> Value {
         let object = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata});
-        self.apply(&map(name), object).await
+        self.apply_object(&config_map_path(name), object).await
     }
 
     /// Waits until the collector knows the definitions and has collected other garbage.
-    async fn collects(&self) {
+    async fn wait_for_garbage_collector(&self) {
         tokio::time::sleep(scaled(Duration::from_secs(1))).await;
-        let owner = self.add_map("probe-owner", json!({})).await;
-        self.add_map("probe", owned_by(&owner)).await;
-        self.delete(&map("probe-owner")).await;
-        self.gone(&map("probe")).await;
+        let owner = self.add_config_map("probe-owner", json!({})).await;
+        self.add_config_map("probe", metadata_owned_by(&owner)).await;
+        self.delete_object(&config_map_path("probe-owner")).await;
+        self.wait_until_deleted(&config_map_path("probe")).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn dependents_stay_while_versions_are_retired_and_go_with_their_owner() {
-    let cluster = Cluster::with_shop().await;
+    let cluster = Cluster::start_with_shop_namespace().await;
     let mut versions = Vec::new();
     for version in ["v1alpha1", "v1", "v2"] {
         versions.insert(0, (version, true));
-        cluster.define("Database", &versions, None).await;
-        cluster.add_owner(version, version).await;
-        cluster.collects().await;
+        cluster.apply_crd("Database", &versions, None).await;
+        cluster.add_database_with_dependent(version, version).await;
+        cluster.wait_for_garbage_collector().await;
         versions[0].1 = false;
     }
     // For a while no version is served at all.
-    cluster.define("Database", &versions, None).await;
-    cluster.collects().await;
+    cluster.apply_crd("Database", &versions, None).await;
+    cluster.wait_for_garbage_collector().await;
     versions[0].1 = true;
-    cluster.define("Database", &versions, None).await;
-    cluster.collects().await;
+    cluster.apply_crd("Database", &versions, None).await;
+    cluster.wait_for_garbage_collector().await;
     for (name, _) in versions {
-        assert!(cluster.get(&map(name)).await.is_some(), "{name}");
+        assert!(cluster.get_object(&config_map_path(name)).await.is_some(), "{name}");
     }
 
-    cluster.delete(&database("v2", "v1alpha1")).await;
-    cluster.gone(&map("v1alpha1")).await;
-    cluster.delete(&format!("{DEFINITIONS}/databases.example.com")).await;
-    cluster.gone(&map("v1")).await;
-    cluster.gone(&map("v2")).await;
+    cluster.delete_object(&database_path("v2", "v1alpha1")).await;
+    cluster.wait_until_deleted(&config_map_path("v1alpha1")).await;
+    cluster.delete_object(&format!("{CRDS_PATH}/databases.example.com")).await;
+    cluster.wait_until_deleted(&config_map_path("v1")).await;
+    cluster.wait_until_deleted(&config_map_path("v2")).await;
     cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_kind_that_the_preferred_version_lacks_is_collected() {
-    let cluster = Cluster::with_shop().await;
-    cluster.define("Table", &[("v1", true)], None).await;
-    cluster.define("Database", &[("v1alpha1", true)], None).await;
-    cluster.add_owner("v1alpha1", "a").await;
-    cluster.add_owner("v1alpha1", "b").await;
-    cluster.delete(&database("v1alpha1", "a")).await;
-    cluster.gone(&map("a")).await;
-    cluster.delete(NAMESPACE).await;
-    cluster.gone(NAMESPACE).await;
-    assert_eq!(cluster.get(&database("v1alpha1", "b")).await, None);
+    let cluster = Cluster::start_with_shop_namespace().await;
+    cluster.apply_crd("Table", &[("v1", true)], None).await;
+    cluster.apply_crd("Database", &[("v1alpha1", true)], None).await;
+    cluster.add_database_with_dependent("v1alpha1", "a").await;
+    cluster.add_database_with_dependent("v1alpha1", "b").await;
+    cluster.delete_object(&database_path("v1alpha1", "a")).await;
+    cluster.wait_until_deleted(&config_map_path("a")).await;
+    cluster.delete_object(NAMESPACE_PATH).await;
+    cluster.wait_until_deleted(NAMESPACE_PATH).await;
+    assert_eq!(cluster.get_object(&database_path("v1alpha1", "b")).await, None);
     cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_dead_conversion_webhook_holds_up_neither_garbage_nor_a_namespace() {
-    let mut cluster = Cluster::with_shop().await;
-    cluster.define("Database", &[("v1beta1", true), ("v1", true)], Some(dead_webhook())).await;
-    cluster.add_owner("v1beta1", "a").await;
+    let mut cluster = Cluster::start_with_shop_namespace().await;
+    cluster
+        .apply_crd(
+            "Database",
+            &[("v1beta1", true), ("v1", true)],
+            Some(unreachable_webhook_conversion()),
+        )
+        .await;
+    cluster.add_database_with_dependent("v1beta1", "a").await;
     // With objects in both versions, no list works.
-    cluster.define("Database", &[("v1", true), ("v1beta1", true)], Some(dead_webhook())).await;
-    cluster.add_owner("v1", "b").await;
+    cluster
+        .apply_crd(
+            "Database",
+            &[("v1", true), ("v1beta1", true)],
+            Some(unreachable_webhook_conversion()),
+        )
+        .await;
+    cluster.add_database_with_dependent("v1", "b").await;
     cluster.change_leader().await;
-    cluster.collects().await;
-    assert!(cluster.get(&map("a")).await.is_some(), "its owner lives");
-    cluster.add_map("parent", json!({})).await;
-    cluster.delete(&format!("{}?propagationPolicy=Orphan", map("parent"))).await;
+    cluster.wait_for_garbage_collector().await;
+    assert!(cluster.get_object(&config_map_path("a")).await.is_some(), "its owner lives");
+    cluster.add_config_map("parent", json!({})).await;
+    cluster.delete_object(&format!("{}?propagationPolicy=Orphan", config_map_path("parent"))).await;
     eventually("the reason for the wait", || async {
-        let events = cluster.get(&format!("{NAMESPACE}/events")).await?.to_string();
+        let events = cluster.get_object(&format!("{NAMESPACE_PATH}/events")).await?.to_string();
         events.contains("Database.example.com cannot be listed").then_some(())
     })
     .await;
-    assert!(cluster.get(&map("parent")).await.is_some(), "it may own a Database");
+    assert!(
+        cluster.get_object(&config_map_path("parent")).await.is_some(),
+        "it may own a Database"
+    );
     let elsewhere = "/api/v1/namespaces/default/configmaps/parent";
-    cluster.apply(elsewhere, json!({"apiVersion": "v1", "kind": "ConfigMap"})).await;
-    cluster.delete(&format!("{elsewhere}?propagationPolicy=Orphan")).await;
-    cluster.gone(elsewhere).await;
-    cluster.delete(&database("v1", "b")).await;
-    cluster.gone(&map("b")).await;
-    cluster.delete(NAMESPACE).await;
-    cluster.gone(NAMESPACE).await;
-    assert_eq!(cluster.get(&database("v1beta1", "a")).await, None);
+    cluster.apply_object(elsewhere, json!({"apiVersion": "v1", "kind": "ConfigMap"})).await;
+    cluster.delete_object(&format!("{elsewhere}?propagationPolicy=Orphan")).await;
+    cluster.wait_until_deleted(elsewhere).await;
+    cluster.delete_object(&database_path("v1", "b")).await;
+    cluster.wait_until_deleted(&config_map_path("b")).await;
+    cluster.delete_object(NAMESPACE_PATH).await;
+    cluster.wait_until_deleted(NAMESPACE_PATH).await;
+    assert_eq!(cluster.get_object(&database_path("v1beta1", "a")).await, None);
     cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn deletions_end_when_a_conversion_webhook_dies_after_the_first_list() {
-    let cluster = Cluster::with_shop().await;
+    let cluster = Cluster::start_with_shop_namespace().await;
     let versions = [("v1beta1", true), ("v1", true)];
-    cluster.define("Database", &versions, None).await;
+    cluster.apply_crd("Database", &versions, None).await;
     let policies = [("orphan", "Orphan"), ("foreground", "Foreground")];
     for (name, _) in policies {
-        let mut metadata = owned_by(&cluster.add_map(name, json!({})).await);
+        let mut metadata = metadata_owned_by(&cluster.add_config_map(name, json!({})).await);
         metadata["ownerReferences"][0]["blockOwnerDeletion"] = json!(true);
         let dependent =
             json!({"apiVersion": "example.com/v1beta1", "kind": "Database", "metadata": metadata});
-        cluster.apply(&database("v1beta1", name), dependent).await;
+        cluster.apply_object(&database_path("v1beta1", name), dependent).await;
     }
-    cluster.collects().await;
-    cluster.define("Database", &versions, Some(dead_webhook())).await;
+    cluster.wait_for_garbage_collector().await;
+    cluster.apply_crd("Database", &versions, Some(unreachable_webhook_conversion())).await;
     for (name, policy) in policies {
-        cluster.delete(&format!("{}?propagationPolicy={policy}", map(name))).await;
-        cluster.gone(&map(name)).await;
+        cluster
+            .delete_object(&format!("{}?propagationPolicy={policy}", config_map_path(name)))
+            .await;
+        cluster.wait_until_deleted(&config_map_path(name)).await;
     }
-    assert_eq!(cluster.get(&database("v1beta1", "foreground")).await, None);
-    let orphan = cluster.get(&database("v1beta1", "orphan")).await.unwrap();
+    assert_eq!(cluster.get_object(&database_path("v1beta1", "foreground")).await, None);
+    let orphan = cluster.get_object(&database_path("v1beta1", "orphan")).await.unwrap();
     assert!(orphan["metadata"]["ownerReferences"][0].is_null(), "{orphan}");
     cluster.stop().await;
 }
 
 #[tokio::test]
 async fn a_namespace_waits_for_a_dead_aggregated_server_only_for_a_while() {
-    let cluster = Cluster::with_shop().await;
+    let cluster = Cluster::start_with_shop_namespace().await;
     let service = json!({"apiVersion": "apiregistration.k8s.io/v1", "kind": "APIService", "spec": {
         "group": "dead.example.com", "version": "v1", "insecureSkipTLSVerify": true,
         "groupPriorityMinimum": 1, "versionPriority": 1,
         "service": {"namespace": "default", "name": "uninstalled"},
     }});
-    cluster.apply("/apis/apiregistration.k8s.io/v1/apiservices/v1.dead.example.com", service).await;
-    cluster.collects().await;
-    cluster.delete(NAMESPACE).await;
+    cluster
+        .apply_object("/apis/apiregistration.k8s.io/v1/apiservices/v1.dead.example.com", service)
+        .await;
+    cluster.wait_for_garbage_collector().await;
+    cluster.delete_object(NAMESPACE_PATH).await;
     fast_forward(Duration::from_secs(35)).await;
-    let condition = cluster.get(NAMESPACE).await.unwrap()["status"]["conditions"][0].take();
+    let condition =
+        cluster.get_object(NAMESPACE_PATH).await.unwrap()["status"]["conditions"][0].take();
     assert!(condition["message"].as_str().unwrap().ends_with("dead.example.com"), "{condition}");
     fast_forward(Duration::from_secs(5)).await;
-    cluster.gone(NAMESPACE).await;
+    cluster.wait_until_deleted(NAMESPACE_PATH).await;
     cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_budget_expects_the_scale_of_a_custom_owner_or_closes() {
-    let cluster = Cluster::with_shop().await;
-    cluster.define("Database", &[("v1", true)], None).await;
-    let account = format!("{NAMESPACE}/serviceaccounts/default");
-    eventually("the account", || cluster.get(&account)).await;
+async fn a_budget_uses_the_scale_of_a_custom_owner_or_allows_no_disruption() {
+    let cluster = Cluster::start_with_shop_namespace().await;
+    cluster.apply_crd("Database", &[("v1", true)], None).await;
+    let account = format!("{NAMESPACE_PATH}/serviceaccounts/default");
+    eventually("the account", || cluster.get_object(&account)).await;
     let add_pod = async |name: &str, owner: &Value| {
         let spec = json!({"containers": [{"name": "c", "image": "x"}]});
-        let pod =
-            json!({"apiVersion": "v1", "kind": "Pod", "metadata": owned_by(owner), "spec": spec});
-        cluster.apply(&format!("{NAMESPACE}/pods/{name}"), pod).await;
+        let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": metadata_owned_by(owner), "spec": spec});
+        cluster.apply_object(&format!("{NAMESPACE_PATH}/pods/{name}"), pod).await;
     };
-    add_pod("one-of-three", &cluster.add_owner("v1", "a").await).await;
+    add_pod("one-of-three", &cluster.add_database_with_dependent("v1", "a").await).await;
     let path = "/apis/policy/v1/namespaces/shop/poddisruptionbudgets/b";
     let spec = json!({"maxUnavailable": 1, "selector": {}});
     let budget = json!({"apiVersion": "policy/v1", "kind": "PodDisruptionBudget", "spec": spec});
-    cluster.apply(path, budget).await;
+    cluster.apply_object(path, budget).await;
     let status_with = async |reason: &str| {
-        let status = cluster.get(path).await?["status"].take();
+        let status = cluster.get_object(path).await?["status"].take();
         (status["conditions"][0]["reason"] == reason).then_some(status)
     };
     eventually("three expected pods", || async {
@@ -255,20 +276,20 @@ async fn a_budget_expects_the_scale_of_a_custom_owner_or_closes() {
     })
     .await;
 
-    add_pod("without-scale", &cluster.add_map("m", json!({})).await).await;
-    let closed = eventually("the closed budget", || status_with("SyncFailed")).await;
-    assert_eq!(closed["disruptionsAllowed"], 0);
+    add_pod("without-scale", &cluster.add_config_map("m", json!({})).await).await;
+    let failed_status = eventually("the closed budget", || status_with("SyncFailed")).await;
+    assert_eq!(failed_status["disruptionsAllowed"], 0);
     cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_name_of_an_owner_is_no_path() {
-    let cluster = Cluster::with_shop().await;
+async fn an_owner_name_with_slashes_is_not_used_as_a_url_path() {
+    let cluster = Cluster::start_with_shop_namespace().await;
     // The collector would read this Service, find another uid, and delete the dependent.
     let metadata = json!({"name": "default/services/kubernetes", "uid": "u"});
     let owner = json!({"apiVersion": "v1", "kind": "Namespace", "metadata": metadata});
-    cluster.add_map("a", owned_by(&owner)).await;
-    cluster.collects().await;
-    assert!(cluster.get(&map("a")).await.is_some());
+    cluster.add_config_map("a", metadata_owned_by(&owner)).await;
+    cluster.wait_for_garbage_collector().await;
+    assert!(cluster.get_object(&config_map_path("a")).await.is_some());
     cluster.stop().await;
 }

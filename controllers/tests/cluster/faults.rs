@@ -17,15 +17,17 @@ use kube::client::Body;
 use kube::{Api, Client, ResourceExt};
 use serde_json::{Value, json};
 
-use crate::preemption::{self, add_class, add_pod, node_of, spec};
-use crate::statefulsets::{image, patch, set, settled};
+use crate::preemption::{
+    self, add_pod, add_priority_class, pod_spec_with_priority, wait_for_node_name,
+};
+use crate::statefulsets::{image_patch, patch_stateful_set, stateful_set, wait_until_settled};
 use crate::{Cluster, eventually, hollow, typed};
 
 const WATCH_LIFETIME: Duration = Duration::from_millis(1500);
 
 /// Loses the answer to the first and then every third write of each method and path,
 /// and ends each watch early.
-fn unreliable(client: Client) -> Client {
+fn unreliable_client(client: Client) -> Client {
     let writes = Arc::new(Mutex::new(HashMap::<String, usize>::new()));
     let service = tower::service_fn(move |request: Request<Body>| {
         let client = client.clone();
@@ -48,44 +50,44 @@ fn unreliable(client: Client) -> Client {
     Client::new(service, "default")
 }
 
-async fn start() -> Cluster {
+async fn start_unreliable_cluster() -> Cluster {
     let mut cluster = Cluster::start().await;
-    cluster.connection = unreliable;
+    cluster.wrap_client = unreliable_client;
     cluster.change_leader().await;
     cluster
 }
 
-fn template() -> Value {
+fn job_pod_template() -> Value {
     json!({"spec": {"restartPolicy": "Never", "containers": [{"name": "main", "image": "x"}]}})
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_stateful_set_replaces_each_pod_once() {
-    let cluster = start().await;
+    let cluster = start_unreliable_cluster().await;
     let client = &cluster.client;
-    let (sight, nodes) = hollow::start(client).await;
+    let (hollow_state, nodes) = hollow::start_two_nodes(client).await;
     let sets: Api<StatefulSet> = Api::default_namespaced(client.clone());
-    sets.create(&PostParams::default(), &set("db", 3)).await.unwrap();
-    settled(client, "db", 3).await;
-    sight.watch();
-    patch(client, "db", image("db:2")).await;
-    settled(client, "db", 3).await;
-    assert_eq!(sight.created.load(Ordering::Relaxed), 6);
-    assert_eq!(*sight.fewest.lock().unwrap(), Some(2), "one at a time");
+    sets.create(&PostParams::default(), &stateful_set("db", 3)).await.unwrap();
+    wait_until_settled(client, "db", 3).await;
+    hollow_state.reset_min_and_max();
+    patch_stateful_set(client, "db", image_patch("db:2")).await;
+    wait_until_settled(client, "db", 3).await;
+    assert_eq!(hollow_state.created_pods.load(Ordering::Relaxed), 6);
+    assert_eq!(*hollow_state.min_ready_pods.lock().unwrap(), Some(2), "one at a time");
     nodes.abort();
     cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_job_counts_each_pod_once_over_a_change_of_leader() {
-    let mut cluster = start().await;
-    let (sight, nodes) = hollow::start(&cluster.client).await;
-    sight.ending.store(true, Ordering::Relaxed);
+    let mut cluster = start_unreliable_cluster().await;
+    let (hollow_state, nodes) = hollow::start_two_nodes(&cluster.client).await;
+    hollow_state.finish_pods_at_once.store(true, Ordering::Relaxed);
     let jobs: Api<Job> = Api::default_namespaced(cluster.client.clone());
     let job = json!({"metadata": {"name": "sum"},
-        "spec": {"completions": 6, "parallelism": 2, "template": template()}});
+        "spec": {"completions": 6, "parallelism": 2, "template": job_pod_template()}});
     jobs.create(&PostParams::default(), &typed(job)).await.unwrap();
-    let created = || sight.created.load(Ordering::Relaxed);
+    let created = || hollow_state.created_pods.load(Ordering::Relaxed);
     eventually("half of the pods", || async { (created() >= 3).then_some(()) }).await;
     cluster.change_leader().await;
     let status = eventually("the job's end", || async {
@@ -99,12 +101,12 @@ async fn a_job_counts_each_pod_once_over_a_change_of_leader() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cron_job_runs_once() {
-    let cluster = start().await;
-    let (sight, nodes) = hollow::start(&cluster.client).await;
-    sight.ending.store(true, Ordering::Relaxed);
+    let cluster = start_unreliable_cluster().await;
+    let (hollow_state, nodes) = hollow::start_two_nodes(&cluster.client).await;
+    hollow_state.finish_pods_at_once.store(true, Ordering::Relaxed);
     let crons: Api<CronJob> = Api::default_namespaced(cluster.client.clone());
     let cron = json!({"metadata": {"name": "yearly"},
-        "spec": {"schedule": "@yearly", "jobTemplate": {"spec": {"template": template()}}}});
+        "spec": {"schedule": "@yearly", "jobTemplate": {"spec": {"template": job_pod_template()}}}});
     crons.create(&PostParams::default(), &typed(cron)).await.unwrap();
     let overdue = Patch::Merge(json!({"status": {"lastScheduleTime": "2020-01-01T00:00:00Z"}}));
     crons.patch_status("yearly", &PatchParams::default(), &overdue).await.unwrap();
@@ -112,25 +114,30 @@ async fn a_cron_job_runs_once() {
         crons.get("yearly").await.unwrap().status?.last_successful_time
     })
     .await;
-    assert_eq!(sight.created.load(Ordering::Relaxed), 1);
+    assert_eq!(hollow_state.created_pods.load(Ordering::Relaxed), 1);
     nodes.abort();
     cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_preemptor_takes_one_victim() {
-    let cluster = start().await;
-    let tasks = preemption::start(&cluster, "2").await;
-    add_class(&cluster.client, "low", 1).await;
-    add_class(&cluster.client, "high", 1000).await;
+    let cluster = start_unreliable_cluster().await;
+    let tasks = preemption::start_scheduler_and_nodes(&cluster, "2").await;
+    add_priority_class(&cluster.client, "low", 1).await;
+    add_priority_class(&cluster.client, "high", 1000).await;
     let pods: Api<Pod> = Api::default_namespaced(cluster.client.clone());
     for (name, class) in [("a", "low"), ("b", "low"), ("c", "low"), ("d", "low"), ("e", "high")] {
-        add_pod(&pods, name, spec(class, "1"), &[]).await;
-        node_of(&pods, name).await;
+        add_pod(&pods, name, pod_spec_with_priority(class, "1"), &[]).await;
+        wait_for_node_name(&pods, name).await;
     }
-    let mut left = pods.list(&ListParams::default()).await.unwrap().items;
-    left.retain(|pod| pod.metadata.deletion_timestamp.is_none());
-    assert_eq!(left.len(), 4, "{:?}", left.iter().map(Pod::name_any).collect::<Vec<_>>());
+    let mut remaining_pods = pods.list(&ListParams::default()).await.unwrap().items;
+    remaining_pods.retain(|pod| pod.metadata.deletion_timestamp.is_none());
+    assert_eq!(
+        remaining_pods.len(),
+        4,
+        "{:?}",
+        remaining_pods.iter().map(Pod::name_any).collect::<Vec<_>>()
+    );
     tasks.iter().for_each(|task| task.abort());
     cluster.stop().await;
 }

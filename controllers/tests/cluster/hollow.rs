@@ -17,50 +17,50 @@ use crate::typed;
 
 /// Observations and settings of the hollow nodes.
 #[derive(Default)]
-pub(crate) struct Sight {
+pub(crate) struct HollowNodeState {
     /// Pods ever created.
-    pub(crate) created: AtomicUsize,
+    pub(crate) created_pods: AtomicUsize,
     /// Smallest number of ready pods that were not being deleted, since `watch`.
-    pub(crate) fewest: Mutex<Option<usize>>,
+    pub(crate) min_ready_pods: Mutex<Option<usize>>,
     /// Largest number of live pods, since `watch`.
-    pub(crate) most: Mutex<usize>,
+    pub(crate) max_live_pods: Mutex<usize>,
     /// Whether new pods stay pending.
-    pub(crate) stalled: AtomicBool,
+    pub(crate) keep_pods_pending: AtomicBool,
     /// Whether the scheduler binds pods, not the nodes.
-    pub(crate) scheduled: AtomicBool,
+    pub(crate) uses_real_scheduler: AtomicBool,
     /// Whether pods end as soon as they run.
-    pub(crate) ending: AtomicBool,
+    pub(crate) finish_pods_at_once: AtomicBool,
 }
 
-impl Sight {
+impl HollowNodeState {
     /// Begins to count anew.
-    pub(crate) fn watch(&self) {
-        *self.fewest.lock().unwrap() = None;
-        *self.most.lock().unwrap() = 0;
+    pub(crate) fn reset_min_and_max(&self) {
+        *self.min_ready_pods.lock().unwrap() = None;
+        *self.max_live_pods.lock().unwrap() = 0;
     }
 }
 
 /// Starts two nodes. Pods are bound to the first one that is ready.
-pub(crate) async fn start(client: &Client) -> (Arc<Sight>, JoinHandle<()>) {
+pub(crate) async fn start_two_nodes(client: &Client) -> (Arc<HollowNodeState>, JoinHandle<()>) {
     for name in ["node-1", "node-2"] {
-        join(client, name).await;
+        register_node(client, name).await;
     }
-    let sight = Arc::new(Sight::default());
-    let task = tokio::spawn(run(client.clone(), Arc::clone(&sight)));
-    (sight, task)
+    let state = Arc::new(HollowNodeState::default());
+    let task = tokio::spawn(watch_and_run_pods(client.clone(), Arc::clone(&state)));
+    (state, task)
 }
 
 /// Registers a node that reports itself as ready.
-pub(crate) async fn join(client: &Client, name: &str) {
+pub(crate) async fn register_node(client: &Client, name: &str) {
     let api: Api<Node> = Api::all(client.clone());
     let node: Node =
         typed(json!({ "apiVersion": "v1", "kind": "Node", "metadata": { "name": name } }));
     api.create(&PostParams::default(), &node).await.unwrap();
-    beat(client, name).await;
+    send_heartbeat(client, name).await;
 }
 
 /// Reports a node as ready.
-pub(crate) async fn beat(client: &Client, name: &str) {
+pub(crate) async fn send_heartbeat(client: &Client, name: &str) {
     let api: Api<Node> = Api::all(client.clone());
     let now = jiff::Timestamp::now();
     let ready = json!({ "type": "Ready", "status": "True", "reason": "KubeletReady", "message": "hollow",
@@ -69,87 +69,92 @@ pub(crate) async fn beat(client: &Client, name: &str) {
     api.patch_status(name, &PatchParams::default(), &Patch::Strategic(&patch)).await.unwrap();
 }
 
-async fn run(client: Client, sight: Arc<Sight>) {
+async fn watch_and_run_pods(client: Client, state: Arc<HollowNodeState>) {
     let events = watcher(Api::<Pod>::all(client.clone()), watcher::Config::default());
     pin_mut!(events);
     let mut live: HashSet<String> = HashSet::new();
     let mut ready: HashSet<String> = HashSet::new();
     let mut seen: HashSet<String> = HashSet::new();
-    let address = AtomicU8::new(1);
+    let next_host_number = AtomicU8::new(1);
     while let Some(event) = events.next().await {
         match event.unwrap() {
             Event::Apply(pod) | Event::InitApply(pod) => {
                 let uid = pod.uid().unwrap();
                 if seen.insert(uid.clone()) {
-                    sight.created.fetch_add(1, Ordering::Relaxed);
+                    state.created_pods.fetch_add(1, Ordering::Relaxed);
                 }
-                let going = pod.metadata.deletion_timestamp.is_some();
-                let is_ready = pod::is_ready(&pod);
-                if going {
-                    live.remove(&uid)
+                let is_terminating = pod.metadata.deletion_timestamp.is_some();
+                if is_terminating {
+                    live.remove(&uid);
                 } else {
-                    live.insert(uid.clone())
-                };
-                if is_ready && !going {
-                    ready.insert(uid)
+                    live.insert(uid.clone());
+                }
+                if pod::is_ready(&pod) && !is_terminating {
+                    ready.insert(uid);
                 } else {
-                    ready.remove(&uid)
-                };
-                count(&sight, live.len(), ready.len());
-                act(&client, &sight, &pod, &address).await;
+                    ready.remove(&uid);
+                }
+                update_min_and_max(&state, live.len(), ready.len());
+                advance_pod(&client, &state, &pod, &next_host_number).await;
             }
             Event::Delete(pod) => {
                 let uid = pod.uid().unwrap();
                 live.remove(&uid);
                 ready.remove(&uid);
-                count(&sight, live.len(), ready.len());
+                update_min_and_max(&state, live.len(), ready.len());
             }
             Event::Init | Event::InitDone => {}
         }
     }
 }
 
-fn count(sight: &Sight, live: usize, ready: usize) {
-    let mut fewest = sight.fewest.lock().unwrap();
-    *fewest = Some(fewest.map_or(ready, |known| known.min(ready)));
-    let mut most = sight.most.lock().unwrap();
-    *most = live.max(*most);
+fn update_min_and_max(state: &HollowNodeState, live: usize, ready: usize) {
+    let mut min_ready = state.min_ready_pods.lock().unwrap();
+    *min_ready = Some(min_ready.map_or(ready, |previous| previous.min(ready)));
+    let mut max_live = state.max_live_pods.lock().unwrap();
+    *max_live = live.max(*max_live);
 }
 
-async fn act(client: &Client, sight: &Sight, pod: &Pod, address: &AtomicU8) {
+async fn advance_pod(
+    client: &Client,
+    state: &HollowNodeState,
+    pod: &Pod,
+    next_host_number: &AtomicU8,
+) {
     let api: Api<Pod> = Api::namespaced(client.clone(), &pod.namespace().unwrap());
     let name = pod.name_any();
     let node = pod.spec.as_ref().and_then(|spec| spec.node_name.clone()).unwrap_or_default();
     if pod.metadata.deletion_timestamp.is_some() {
-        if !node.is_empty() && is_ready(client, &node).await {
+        if !node.is_empty() && is_node_ready(client, &node).await {
             // Another client may have deleted it already.
             let _ = api.delete(&name, &DeleteParams::default().grace_period(0)).await;
         }
         return;
     }
-    if sight.stalled.load(Ordering::Relaxed) {
+    if state.keep_pods_pending.load(Ordering::Relaxed) {
         return;
     }
-    if node.is_empty() && sight.scheduled.load(Ordering::Relaxed) {
+    if node.is_empty() && state.uses_real_scheduler.load(Ordering::Relaxed) {
         return;
     }
     if node.is_empty() {
-        let pinned = pinned_to(pod);
-        let Some(node) = (if pinned.is_some() { pinned } else { first_ready(client).await }) else {
-            return;
+        let chosen_node = match pinned_node_name(pod) {
+            Some(pinned_node) => Some(pinned_node),
+            None => first_ready_node(client).await,
         };
+        let Some(node) = chosen_node else { return };
         let binding = json!({ "apiVersion": "v1", "kind": "Binding", "metadata": { "name": name },
             "target": { "apiVersion": "v1", "kind": "Node", "name": node } });
         let _: Result<serde_json::Value, _> =
             api.create_subresource("binding", &name, &PostParams::default(), &binding).await;
         return;
     }
-    if !is_ready(client, &node).await || pod::is_ready(pod) {
+    if !is_node_ready(client, &node).await || pod::is_ready(pod) {
         return;
     }
-    let ip = format!("10.244.0.{}", address.fetch_add(1, Ordering::Relaxed));
+    let ip = format!("10.244.0.{}", next_host_number.fetch_add(1, Ordering::Relaxed));
     let now = jiff::Timestamp::now();
-    if sight.ending.load(Ordering::Relaxed) {
+    if state.finish_pods_at_once.load(Ordering::Relaxed) {
         let patch = json!({ "status": { "phase": "Succeeded" } });
         let _ = api.patch_status(&name, &PatchParams::default(), &Patch::Strategic(&patch)).await;
         return;
@@ -160,14 +165,14 @@ async fn act(client: &Client, sight: &Sight, pod: &Pod, address: &AtomicU8) {
     let _ = api.patch_status(&name, &PatchParams::default(), &Patch::Strategic(&patch)).await;
 }
 
-async fn is_ready(client: &Client, node: &str) -> bool {
+async fn is_node_ready(client: &Client, node: &str) -> bool {
     let api: Api<Node> = Api::all(client.clone());
     api.get_opt(node).await.unwrap().is_some_and(|node| node::is_ready(&node))
 }
 
-async fn first_ready(client: &Client) -> Option<String> {
+async fn first_ready_node(client: &Client) -> Option<String> {
     for name in ["node-1", "node-2"] {
-        if is_ready(client, name).await {
+        if is_node_ready(client, name).await {
             return Some(name.to_owned());
         }
     }
@@ -175,17 +180,10 @@ async fn first_ready(client: &Client) -> Option<String> {
 }
 
 /// The node to which a daemon's pod is pinned.
-fn pinned_to(pod: &Pod) -> Option<String> {
+fn pinned_node_name(pod: &Pod) -> Option<String> {
     let affinity = pod.spec.as_ref()?.affinity.as_ref()?.node_affinity.as_ref()?;
     let required = affinity.required_during_scheduling_ignored_during_execution.as_ref()?;
-    required
-        .node_selector_terms
-        .first()?
-        .match_fields
-        .as_ref()?
-        .first()?
-        .values
-        .as_ref()?
-        .first()
-        .cloned()
+    let first_term = required.node_selector_terms.first()?;
+    let first_field = first_term.match_fields.as_ref()?.first()?;
+    first_field.values.as_ref()?.first().cloned()
 }

@@ -21,17 +21,18 @@ async fn hollow_nodes_run_pods() {
     let cluster = Cluster::start().await;
     let client = cluster.client.clone();
     let cancel = CancellationToken::new();
-    let scheduler = preemption::schedule(&cluster);
-    let begun = Instant::now();
+    let scheduler = preemption::start_scheduler(&cluster);
+    let started_at = Instant::now();
     let hollow = tokio::spawn(skiff_agent::hollow::run(client.clone(), count, cancel.clone()));
     let nodes: Api<Node> = Api::all(client.clone());
     eventually("all nodes take pods", || async {
         let nodes = nodes.list(&ListParams::default()).await.unwrap().items;
-        let ready = nodes.iter().filter(|one| node::is_ready(one) && node::taints(one).is_empty());
+        let ready =
+            nodes.iter().filter(|node| node::is_ready(node) && node::taints(node).is_empty());
         (ready.count() == count as usize).then_some(())
     })
     .await;
-    println!("{count} nodes up in {:?}", begun.elapsed());
+    println!("{count} nodes up in {:?}", started_at.elapsed());
 
     let deployments = Api::namespaced(client.clone(), "default");
     deployments.create(&PostParams::default(), &deployment("web", 60, "any")).await.unwrap();
@@ -39,7 +40,7 @@ async fn hollow_nodes_run_pods() {
     let all = ListParams::default();
     let running = eventually("all pods are ready", || async {
         let pods = pods.list(&all).await.unwrap().items;
-        (pods.iter().filter(|one| pod::is_ready(one)).count() == 60).then_some(pods)
+        (pods.iter().filter(|pod| pod::is_ready(pod)).count() == 60).then_some(pods)
     })
     .await;
     let addresses: std::collections::BTreeSet<String> =
@@ -62,18 +63,18 @@ async fn hollow_nodes_run_pods() {
 
     deployments.delete("web", &DeleteParams::background()).await.unwrap();
     eventually("its pods are gone", || async {
-        let left = pods.list(&all.clone().labels("app=web")).await.unwrap();
-        left.items.is_empty().then_some(())
+        let remaining_pods = pods.list(&all.clone().labels("app=web")).await.unwrap();
+        remaining_pods.items.is_empty().then_some(())
     })
     .await;
 
     // Claims are bound, and their volumes deleted without an agent that could answer.
-    let mut db = statefulsets::set("db", 2);
+    let mut db = statefulsets::stateful_set("db", 2);
     db.spec.as_mut().unwrap().persistent_volume_claim_retention_policy =
         typed(json!({ "whenDeleted": "Delete" }));
     let sets: Api<StatefulSet> = Api::namespaced(client.clone(), "default");
     sets.create(&PostParams::default(), &db).await.unwrap();
-    statefulsets::settled(&client, "db", 2).await;
+    statefulsets::wait_until_settled(&client, "db", 2).await;
     let volumes: Api<PersistentVolume> = Api::all(client.clone());
     assert_eq!(volumes.list(&all).await.unwrap().items.len(), 2);
     sets.delete("db", &DeleteParams::background()).await.unwrap();
@@ -84,8 +85,8 @@ async fn hollow_nodes_run_pods() {
 
     // A deleted node stays away.
     nodes.delete("hollow-1", &DeleteParams::default()).await.unwrap();
-    let left = nodes.list(&all).await.unwrap();
-    assert!(left.iter().all(|node| node.name_any() != "hollow-1"));
+    let remaining_nodes = nodes.list(&all).await.unwrap();
+    assert!(remaining_nodes.iter().all(|node| node.name_any() != "hollow-1"));
     cancel.cancel();
     hollow.await.unwrap();
     scheduler.abort();

@@ -6,8 +6,8 @@ use kube::api::{ListParams, PostParams};
 use kube::{Api, ResourceExt};
 use serde_json::json;
 
-use crate::statefulsets::{image, patch, set, settled};
-use crate::workloads::{deployment, rolled_out};
+use crate::statefulsets::{image_patch, patch_stateful_set, stateful_set, wait_until_settled};
+use crate::workloads::{deployment, wait_for_rollout};
 use crate::{Cluster, eventually, hollow, typed};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -15,19 +15,22 @@ async fn workloads_with_long_names_get_pods() {
     let cluster = Cluster::start().await;
     let client = &cluster.client;
     let post = PostParams::default();
-    let (_, nodes) = hollow::start(client).await;
+    let (_, nodes) = hollow::start_two_nodes(client).await;
     for name in ["a".repeat(57), "a".repeat(63)] {
-        Api::namespaced(client.clone(), "default").create(&post, &set(&name, 2)).await.unwrap();
-        settled(client, &name, 2).await;
-        patch(client, &name, image("db:2")).await;
-        settled(client, &name, 2).await;
+        Api::namespaced(client.clone(), "default")
+            .create(&post, &stateful_set(&name, 2))
+            .await
+            .unwrap();
+        wait_until_settled(client, &name, 2).await;
+        patch_stateful_set(client, &name, image_patch("db:2")).await;
+        wait_until_settled(client, &name, 2).await;
     }
 
     let name = "b".repeat(253);
     let mut web = deployment("web", 1, "web:1");
     web.metadata.name = Some(name.clone());
     Api::namespaced(client.clone(), "default").create(&post, &web).await.unwrap();
-    rolled_out(client, &name).await;
+    wait_for_rollout(client, &name).await;
 
     let spec = deployment("log", 1, "log:1").spec.unwrap();
     let log: DaemonSet = typed(json!({

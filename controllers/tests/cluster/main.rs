@@ -38,7 +38,7 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
 /// Time-out of each wait, far longer than the wait should take.
-const PATIENCE: Duration = Duration::from_secs(30);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// An API server over a store in memory, with the controllers at work.
 struct Cluster {
@@ -48,16 +48,16 @@ struct Cluster {
     controllers: JoinHandle<anyhow::Result<()>>,
     server: ApiServer,
     /// Wraps the clients of controllers and scheduler when they start.
-    connection: fn(Client) -> Client,
+    wrap_client: fn(Client) -> Client,
     _dir: TempDir,
 }
 
 impl Cluster {
     async fn start() -> Self {
-        Self::start_with(skiff_controllers::Config::default()).await
+        Self::start_with_config(skiff_controllers::Config::default()).await
     }
 
-    async fn start_with(config: skiff_controllers::Config) -> Self {
+    async fn start_with_config(config: skiff_controllers::Config) -> Self {
         // Another test of the same process may have set it already.
         let _ = tracing_subscriber::fmt()
             .with_max_level(tracing::Level::WARN)
@@ -77,7 +77,7 @@ impl Cluster {
             cancel,
             controllers,
             server,
-            connection: identity,
+            wrap_client: identity,
             _dir: dir,
         }
     }
@@ -99,7 +99,7 @@ impl Cluster {
     /// Starts the controllers again, as on the next leader.
     fn start_controllers(&mut self) {
         let config = skiff_controllers::Config::default();
-        (self.cancel, self.controllers) = run_controllers(&self.server, self.connection, config);
+        (self.cancel, self.controllers) = run_controllers(&self.server, self.wrap_client, config);
     }
 
     async fn stop(mut self) {
@@ -111,7 +111,7 @@ impl Cluster {
 /// Runs the controllers with the rights that they have in a cluster.
 fn run_controllers(
     server: &ApiServer,
-    connection: fn(Client) -> Client,
+    wrap_client: fn(Client) -> Client,
     config: skiff_controllers::Config,
 ) -> (CancellationToken, JoinHandle<anyhow::Result<()>>) {
     let manager = UserInfo::new("system:kube-controller-manager", ["system:authenticated"]);
@@ -120,7 +120,7 @@ fn run_controllers(
     let pki = Arc::clone(server.pki());
     let issue: skiff_controllers::IssueToken =
         Arc::new(move |account, secret| Ok(secret_token::issue(&pki, account, secret)?));
-    let client = connection(server.client(manager));
+    let client = wrap_client(server.client(manager));
     let run = skiff_controllers::run_with_tokens(client, config, Some(issue), cancel.clone());
     (cancel, tokio::spawn(run))
 }
@@ -132,10 +132,10 @@ async fn eventually<T, F: Future<Output = Option<T>>>(
 ) -> T {
     let start = Instant::now();
     loop {
-        if let Some(found) = probe().await {
-            return found;
+        if let Some(value) = probe().await {
+            return value;
         }
-        assert!(start.elapsed() < scaled(PATIENCE), "waited in vain for {what}");
+        assert!(start.elapsed() < scaled(WAIT_TIMEOUT), "waited in vain for {what}");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }
@@ -143,12 +143,12 @@ async fn eventually<T, F: Future<Output = Option<T>>>(
 /// Moves Tokio's clock, whenever no task has work. Needs a runtime with one thread.
 async fn fast_forward(time: Duration) {
     tokio::time::pause();
-    let begun = tokio::time::Instant::now();
-    while begun.elapsed() < time {
+    let started_at = tokio::time::Instant::now();
+    while started_at.elapsed() < time {
         tokio::time::sleep(Duration::from_millis(100)).await;
         // The clock stands still during a blocking task, so the store's thread can answer.
-        let rest = || std::thread::sleep(scaled(Duration::from_millis(5)));
-        tokio::task::spawn_blocking(rest).await.unwrap();
+        let sleep_in_real_time = || std::thread::sleep(scaled(Duration::from_millis(5)));
+        tokio::task::spawn_blocking(sleep_in_real_time).await.unwrap();
     }
     tokio::time::resume();
 }

@@ -16,12 +16,13 @@ async fn the_mesh_runs_until_its_last_member_has_left() {
         ("", "serviceaccounts", NAMESPACE),
         ("apps", "daemonsets", NAMESPACE),
     ]
-    .map(|(group, plural, of)| {
-        Api::<Value>::of_resource(cluster.client.clone(), group, "v1", plural, of)
+    .map(|(group, plural, namespace)| {
+        Api::<Value>::of_resource(cluster.client.clone(), group, "v1", plural, namespace)
     });
     let params = PatchParams::default();
     let label = |value: Option<&str>| Patch::Merge(json!({"metadata": {"labels": {LABEL: value}}}));
-    let conditions = |all: Value| Patch::Merge(json!({"status": {"conditions": all}}));
+    let conditions =
+        |conditions: Value| Patch::Merge(json!({"status": {"conditions": conditions}}));
     let is_announced = async || {
         let namespace = namespaces.get(NAMESPACE).await.unwrap();
         skiff_api::meta::annotation(&namespace, "skiff.dev/mesh-running").is_some()

@@ -13,11 +13,11 @@ use skiff_test_needs::scaled;
 use crate::workloads::deployment;
 use crate::{Cluster, eventually, fast_forward, hollow, typed};
 
-fn ready(node: &Node) -> Option<&str> {
+fn ready_condition_status(node: &Node) -> Option<&str> {
     condition(node, "Ready").map(|ready| ready.status.as_str())
 }
 
-fn taints(node: &Node) -> Vec<String> {
+fn taint_keys_and_effects(node: &Node) -> Vec<String> {
     let taints = skiff_api::node::taints(node).iter();
     taints.map(|taint| format!("{}:{}", taint.key, taint.effect)).collect()
 }
@@ -28,24 +28,24 @@ async fn pods_of_an_unreachable_node_are_replaced() {
         node_monitor_grace: scaled(Duration::from_secs(5)),
         ..Default::default()
     };
-    let cluster = Cluster::start_with(config).await;
+    let cluster = Cluster::start_with_config(config).await;
     let client = &cluster.client;
-    let (_, hollow_nodes) = hollow::start(client).await;
+    let (_, hollow_nodes) = hollow::start_two_nodes(client).await;
     let nodes: Api<Node> = Api::all(client.clone());
-    let blocks = eventually("pod addresses", || async {
+    let pod_cidrs = eventually("pod addresses", || async {
         let nodes = nodes.list(&ListParams::default()).await.unwrap().items;
-        let blocks: Vec<String> =
+        let pod_cidrs: Vec<String> =
             nodes.into_iter().filter_map(|node| node.spec?.pod_cidr).collect();
-        (blocks.len() == 2).then_some(blocks)
+        (pod_cidrs.len() == 2).then_some(pod_cidrs)
     })
     .await;
-    assert_ne!(blocks[0], blocks[1]);
+    assert_ne!(pod_cidrs[0], pod_cidrs[1]);
 
-    let beating = tokio::spawn({
+    let heartbeats = tokio::spawn({
         let client = client.clone();
         async move {
             loop {
-                hollow::beat(&client, "node-2").await;
+                hollow::send_heartbeat(&client, "node-2").await;
                 tokio::time::sleep(Duration::from_millis(300)).await;
             }
         }
@@ -57,34 +57,39 @@ async fn pods_of_an_unreachable_node_are_replaced() {
         { "key": "node.kubernetes.io/unreachable", "operator": "Exists", "effect": "NoExecute", "tolerationSeconds": 1 },
         { "key": "node.kubernetes.io/not-ready", "operator": "Exists", "effect": "NoExecute", "tolerationSeconds": 1 },
     ]));
-    hollow::beat(client, "node-1").await;
+    hollow::send_heartbeat(client, "node-1").await;
     deployments.create(&PostParams::default(), &web).await.unwrap();
 
-    let silent = eventually("the unreachable node", || async {
+    let unreachable_node = eventually("the unreachable node", || async {
         let node = nodes.get("node-1").await.unwrap();
-        (ready(&node) == Some("Unknown") && taints(&node).len() == 2).then_some(node)
+        (ready_condition_status(&node) == Some("Unknown")
+            && taint_keys_and_effects(&node).len() == 2)
+            .then_some(node)
     })
     .await;
     assert_eq!(
-        taints(&silent),
+        taint_keys_and_effects(&unreachable_node),
         ["node.kubernetes.io/unreachable:NoSchedule", "node.kubernetes.io/unreachable:NoExecute"]
     );
     let pods: Api<Pod> = Api::namespaced(client.clone(), "default");
-    let on = |pods: &[Pod], node: &str, going: bool| {
-        let there =
+    let count_pods_on = |pods: &[Pod], node: &str, is_terminating: bool| {
+        let pods_on_node =
             pods.iter().filter(|pod| pod.spec.as_ref().unwrap().node_name.as_deref() == Some(node));
-        there.filter(|pod| pod.metadata.deletion_timestamp.is_some() == going).count()
+        pods_on_node
+            .filter(|pod| pod.metadata.deletion_timestamp.is_some() == is_terminating)
+            .count()
     };
     eventually("replacements", || async {
         let pods = pods.list(&ListParams::default()).await.unwrap().items;
-        (on(&pods, "node-2", false) == 2 && on(&pods, "node-1", true) == 2).then_some(())
+        (count_pods_on(&pods, "node-2", false) == 2 && count_pods_on(&pods, "node-1", true) == 2)
+            .then_some(())
     })
     .await;
 
     // The old pods stay until the node has been deleted for 40 seconds.
     nodes.delete("node-1", &DeleteParams::default()).await.unwrap();
     // Heartbeats follow the wall clock. The last node keeps its pods without them.
-    beating.abort();
+    heartbeats.abort();
     fast_forward(Duration::from_secs(30)).await;
     assert_eq!(pods.list(&ListParams::default()).await.unwrap().items.len(), 4);
     fast_forward(Duration::from_secs(10)).await;
@@ -102,30 +107,32 @@ async fn a_returning_node_loses_its_taints() {
         node_monitor_grace: scaled(Duration::from_millis(500)),
         ..Default::default()
     };
-    let cluster = Cluster::start_with(config).await;
+    let cluster = Cluster::start_with_config(config).await;
     let client = &cluster.client;
     let nodes: Api<Node> = Api::all(client.clone());
-    hollow::join(client, "node-1").await;
+    hollow::register_node(client, "node-1").await;
     eventually("the missing heartbeat", || async {
-        (ready(&nodes.get("node-1").await.unwrap()) == Some("Unknown")).then_some(())
+        (ready_condition_status(&nodes.get("node-1").await.unwrap()) == Some("Unknown"))
+            .then_some(())
     })
     .await;
     // No other node is ready, so the fault may be anywhere: nothing is evicted.
     eventually("its taint", || async {
-        let taints = taints(&nodes.get("node-1").await.unwrap());
+        let taints = taint_keys_and_effects(&nodes.get("node-1").await.unwrap());
         (taints == ["node.kubernetes.io/unreachable:NoSchedule"]).then_some(())
     })
     .await;
-    let back = eventually("the taints to go", || async {
+    let returned_node = eventually("the taints to go", || async {
         let node = nodes.get("node-1").await.unwrap();
         // On a busy machine the grace period may end again first.
-        if ready(&node) != Some("True") {
-            hollow::beat(client, "node-1").await;
+        if ready_condition_status(&node) != Some("True") {
+            hollow::send_heartbeat(client, "node-1").await;
         }
-        (ready(&node) == Some("True") && taints(&node).is_empty()).then_some(node)
+        (ready_condition_status(&node) == Some("True") && taint_keys_and_effects(&node).is_empty())
+            .then_some(node)
     })
     .await;
-    assert_eq!(back.name_any(), "node-1");
+    assert_eq!(returned_node.name_any(), "node-1");
     cluster.stop().await;
 }
 
@@ -135,11 +142,11 @@ async fn no_pods_are_evicted_when_all_nodes_are_unreachable() {
         node_monitor_grace: scaled(Duration::from_secs(4)),
         ..Default::default()
     };
-    let cluster = Cluster::start_with(config).await;
+    let cluster = Cluster::start_with_config(config).await;
     let client = &cluster.client;
     let deployments: Api<Deployment> = Api::namespaced(client.clone(), "default");
     deployments.create(&PostParams::default(), &deployment("web", 2, "web:1")).await.unwrap();
-    let (_, hollow_nodes) = hollow::start(client).await;
+    let (_, hollow_nodes) = hollow::start_two_nodes(client).await;
     let pods: Api<Pod> = Api::namespaced(client.clone(), "default");
     eventually("two pods on nodes", || async {
         let pods = pods.list(&ListParams::default()).await.unwrap().items;
@@ -151,15 +158,15 @@ async fn no_pods_are_evicted_when_all_nodes_are_unreachable() {
     let nodes: Api<Node> = Api::all(client.clone());
     eventually("two unreachable nodes that keep their pods", || async {
         let nodes = nodes.list(&ListParams::default()).await.unwrap().items;
-        let kept = |node: &Node| {
-            ready(node) == Some("Unknown")
-                && taints(node) == ["node.kubernetes.io/unreachable:NoSchedule"]
+        let is_unreachable_without_eviction = |node: &Node| {
+            ready_condition_status(node) == Some("Unknown")
+                && taint_keys_and_effects(node) == ["node.kubernetes.io/unreachable:NoSchedule"]
         };
-        nodes.iter().all(kept).then_some(())
+        nodes.iter().all(is_unreachable_without_eviction).then_some(())
     })
     .await;
-    let left = pods.list(&ListParams::default()).await.unwrap().items;
-    assert!(left.iter().all(|pod| pod.metadata.deletion_timestamp.is_none()));
+    let remaining_pods = pods.list(&ListParams::default()).await.unwrap().items;
+    assert!(remaining_pods.iter().all(|pod| pod.metadata.deletion_timestamp.is_none()));
     hollow_nodes.abort();
     cluster.stop().await;
 }

@@ -18,17 +18,17 @@ use tokio::task::JoinHandle;
 use crate::{Cluster, eventually, hollow, typed};
 
 /// A resource that only these tests request.
-const ROOM: &str = "example.com/room";
+const TEST_RESOURCE: &str = "example.com/room";
 
 /// Starts the scheduler.
-pub(crate) fn schedule(cluster: &Cluster) -> JoinHandle<()> {
+pub(crate) fn start_scheduler(cluster: &Cluster) -> JoinHandle<()> {
     let (explainer, questions) = skiff_scheduler::Explainer::new();
     cluster.server.set_scheduler(Some(Arc::new(move |pod| {
         let explainer = explainer.clone();
         Box::pin(async move { explainer.explain(pod).await })
     })));
     let user = UserInfo::new("system:kube-scheduler", ["system:authenticated"]);
-    let client = (cluster.connection)(cluster.server.client(user));
+    let client = (cluster.wrap_client)(cluster.server.client(user));
     let cancel = cluster.cancel.clone();
     tokio::spawn(async move {
         skiff_scheduler::run(client, questions, cancel).await.unwrap();
@@ -36,12 +36,15 @@ pub(crate) fn schedule(cluster: &Cluster) -> JoinHandle<()> {
 }
 
 /// Starts the scheduler, and two nodes with this much room.
-pub(crate) async fn start(cluster: &Cluster, room: &str) -> [JoinHandle<()>; 2] {
-    let (sight, nodes) = hollow::start(&cluster.client).await;
-    sight.scheduled.store(true, Ordering::Relaxed);
+pub(crate) async fn start_scheduler_and_nodes(
+    cluster: &Cluster,
+    room: &str,
+) -> [JoinHandle<()>; 2] {
+    let (hollow_state, nodes) = hollow::start_two_nodes(&cluster.client).await;
+    hollow_state.uses_real_scheduler.store(true, Ordering::Relaxed);
     let api: Api<Node> = Api::all(cluster.client.clone());
     for name in ["node-1", "node-2"] {
-        let room = json!({ "cpu": "4", "memory": "8Gi", "pods": "110", ROOM: room });
+        let room = json!({ "cpu": "4", "memory": "8Gi", "pods": "110", TEST_RESOURCE: room });
         let status = json!({ "status": { "capacity": room, "allocatable": room } });
         api.patch_status(name, &PatchParams::default(), &Patch::Merge(&status)).await.unwrap();
         // Pods would preempt each other on the first node while the second is tainted.
@@ -51,17 +54,17 @@ pub(crate) async fn start(cluster: &Cluster, room: &str) -> [JoinHandle<()>; 2] 
         })
         .await;
     }
-    [schedule(cluster), nodes]
+    [start_scheduler(cluster), nodes]
 }
 
-pub(crate) async fn add_class(client: &Client, name: &str, value: i32) -> PriorityClass {
+pub(crate) async fn add_priority_class(client: &Client, name: &str, value: i32) -> PriorityClass {
     let api: Api<PriorityClass> = Api::all(client.clone());
     let class = json!({ "metadata": { "name": name }, "value": value });
     api.create(&PostParams::default(), &typed(class)).await.unwrap()
 }
 
-pub(crate) fn spec(class: &str, room: &str) -> Value {
-    let room = json!({ ROOM: room });
+pub(crate) fn pod_spec_with_priority(class: &str, room: &str) -> Value {
+    let room = json!({ TEST_RESOURCE: room });
     json!({
         "priorityClassName": class,
         "containers": [{ "name": "c", "image": "x", "resources": { "requests": room, "limits": room } }],
@@ -73,14 +76,14 @@ pub(crate) async fn add_pod(api: &Api<Pod>, name: &str, spec: Value, finalizers:
     api.create(&PostParams::default(), &typed(pod)).await.unwrap();
 }
 
-pub(crate) async fn node_of(api: &Api<Pod>, name: &str) -> String {
+pub(crate) async fn wait_for_node_name(api: &Api<Pod>, name: &str) -> String {
     eventually(&format!("the node of {name}"), || async {
         api.get(name).await.unwrap().spec.unwrap().node_name
     })
     .await
 }
 
-async fn why(client: &Client, pod: &str) -> Explanation {
+async fn fetch_scheduling_explanation(client: &Client, pod: &str) -> Explanation {
     let path = format!("/api/v1/namespaces/default/pods/{pod}/scheduling");
     client.request(http::Request::get(path).body(Vec::new()).unwrap()).await.unwrap()
 }
@@ -90,23 +93,23 @@ async fn why(client: &Client, pod: &str) -> Explanation {
 /// pod".
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_least_important_pod_makes_room_that_is_kept() {
-    const HOLD: &str = "example.com/hold";
+    const BLOCKING_FINALIZER: &str = "example.com/hold";
     let cluster = Cluster::start().await;
     let client = &cluster.client;
-    let tasks = start(&cluster, "3").await;
+    let tasks = start_scheduler_and_nodes(&cluster, "3").await;
     for (name, value) in [("low", 1), ("medium", 100), ("high", 1000)] {
-        add_class(client, name, value).await;
+        add_priority_class(client, name, value).await;
     }
     let pods: Api<Pod> = Api::namespaced(client.clone(), "default");
-    add_pod(&pods, "victim", spec("low", "2"), &[HOLD]).await;
-    let node = node_of(&pods, "victim").await;
-    add_pod(&pods, "other", spec("medium", "2"), &[]).await;
-    assert_ne!(node_of(&pods, "other").await, node);
-    let scheduled = why(client, "victim").await;
+    add_pod(&pods, "victim", pod_spec_with_priority("low", "2"), &[BLOCKING_FINALIZER]).await;
+    let node = wait_for_node_name(&pods, "victim").await;
+    add_pod(&pods, "other", pod_spec_with_priority("medium", "2"), &[]).await;
+    assert_ne!(wait_for_node_name(&pods, "other").await, node);
+    let scheduled = fetch_scheduling_explanation(client, "victim").await;
     assert_eq!(scheduled.verdict, Verdict::Scheduled);
     assert!(scheduled.ranking.iter().any(|ranked| ranked.name == node), "{scheduled:?}");
 
-    add_pod(&pods, "preemptor", spec("high", "2"), &[]).await;
+    add_pod(&pods, "preemptor", pod_spec_with_priority("high", "2"), &[]).await;
     let victim = eventually("the deletion of the victim", || async {
         let pod = pods.get("victim").await.unwrap();
         pod.metadata.deletion_timestamp.is_some().then_some(pod)
@@ -117,11 +120,11 @@ async fn the_least_important_pod_makes_room_that_is_kept() {
     assert_eq!(reason, ("True", Some("PreemptionByScheduler")));
     let nominated = pods.get("preemptor").await.unwrap().status.unwrap().nominated_node_name;
     assert_eq!(nominated.as_deref(), Some(&*node));
-    let waiting = why(client, "preemptor").await;
+    let waiting = fetch_scheduling_explanation(client, "preemptor").await;
     assert_eq!((waiting.verdict, waiting.node.as_deref()), (Verdict::Preempting, Some(&*node)));
 
     // A pod that arrives meanwhile does not get the room, although it would fit.
-    add_pod(&pods, "late", spec("low", "2"), &[]).await;
+    add_pod(&pods, "late", pod_spec_with_priority("low", "2"), &[]).await;
     eventually("the refusal of the late pod", || async {
         let pod = pods.get("late").await.unwrap();
         skiff_api::pod::condition(&pod, "PodScheduled").map(drop)
@@ -129,16 +132,16 @@ async fn the_least_important_pod_makes_room_that_is_kept() {
     .await;
     let release = json!({ "metadata": { "finalizers": null } });
     pods.patch("victim", &PatchParams::default(), &Patch::Merge(&release)).await.unwrap();
-    assert_eq!(node_of(&pods, "preemptor").await, node);
+    assert_eq!(wait_for_node_name(&pods, "preemptor").await, node);
     let nominated = pods.get("preemptor").await.unwrap().status.unwrap().nominated_node_name;
     assert_eq!(nominated, None, "a binding ends the nomination");
-    let refused = why(client, "late").await;
+    let refused = fetch_scheduling_explanation(client, "late").await;
     assert_eq!((refused.verdict, refused.refused.len()), (Verdict::Unschedulable, 2));
     assert_eq!(refused.refused[0].reasons[0].plugin, "NodeResourcesFit");
 
     let system: Api<Pod> = Api::namespaced(client.clone(), "kube-system");
-    add_pod(&system, "critical", spec("system-cluster-critical", "2"), &[]).await;
-    node_of(&system, "critical").await;
+    add_pod(&system, "critical", pod_spec_with_priority("system-cluster-critical", "2"), &[]).await;
+    wait_for_node_name(&system, "critical").await;
     assert!(pods.get_opt("other").await.unwrap().is_none(), "the medium pod had to go");
     assert!(pods.get("preemptor").await.unwrap().metadata.deletion_timestamp.is_none());
     let events: Api<Event> = Api::namespaced(client.clone(), "default");
@@ -158,7 +161,7 @@ async fn the_least_important_pod_makes_room_that_is_kept() {
 async fn replacements_of_victims_do_not_take_the_room_back() {
     let cluster = Cluster::start().await;
     let client = &cluster.client;
-    let tasks = start(&cluster, "1000").await;
+    let tasks = start_scheduler_and_nodes(&cluster, "1000").await;
     let pods: Api<Pod> = Api::namespaced(client.clone(), "default");
     let created = tokio::spawn({
         let pods = pods.clone();
@@ -180,8 +183,8 @@ async fn replacements_of_victims_do_not_take_the_room_back() {
             names
         }
     });
-    let here = |class: &str, room: &str| {
-        let mut spec = spec(class, room);
+    let spec_on_first_node = |class: &str, room: &str| {
+        let mut spec = pod_spec_with_priority(class, room);
         // Hollow nodes have no host name label.
         spec["affinity"] = json!({ "nodeAffinity": { "requiredDuringSchedulingIgnoredDuringExecution": {
             "nodeSelectorTerms": [{ "matchFields": [{ "key": "metadata.name", "operator": "In", "values": ["node-1"] }] }] } } });
@@ -190,10 +193,10 @@ async fn replacements_of_victims_do_not_take_the_room_back() {
     let sets: Api<ReplicaSet> = Api::namespaced(client.clone(), "default");
     for (number, room) in [(1, "200"), (2, "300"), (3, "450")] {
         let name = format!("p{number}");
-        add_class(client, &name, number).await;
+        add_priority_class(client, &name, number).await;
         let set = json!({ "metadata": { "name": name }, "spec": {
             "replicas": 1, "selector": { "matchLabels": { "name": name } },
-            "template": { "metadata": { "labels": { "name": name } }, "spec": here(&name, room) } } });
+            "template": { "metadata": { "labels": { "name": name } }, "spec": spec_on_first_node(&name, room) } } });
         sets.create(&PostParams::default(), &typed(set)).await.unwrap();
         eventually(&format!("the pod of {name}"), || async {
             let status = sets.get(&name).await.unwrap().status.unwrap_or_default();
@@ -201,21 +204,21 @@ async fn replacements_of_victims_do_not_take_the_room_back() {
         })
         .await;
     }
-    add_class(client, "p4", 4).await;
-    add_pod(&pods, "p4", here("p4", "500"), &[]).await;
-    assert_eq!(node_of(&pods, "p4").await, "node-1");
+    add_priority_class(client, "p4", 4).await;
+    add_pod(&pods, "p4", spec_on_first_node("p4", "500"), &[]).await;
+    assert_eq!(wait_for_node_name(&pods, "p4").await, "node-1");
     eventually("the refusal of both replacements", || async {
         let pods = pods.list(&ListParams::default()).await.unwrap().items;
-        let waits = |pod: &&Pod| {
+        let is_unschedulable = |pod: &&Pod| {
             let condition = skiff_api::pod::condition(pod, "PodScheduled");
             condition.is_some_and(|condition| condition.status == "False")
         };
-        (pods.len() == 4 && pods.iter().filter(waits).count() == 2).then_some(())
+        (pods.len() == 4 && pods.iter().filter(is_unschedulable).count() == 2).then_some(())
     })
     .await;
     // Its scheduling comes after any reaction to the refusals.
     add_pod(&pods, "end", json!({ "containers": [{ "name": "c", "image": "x" }] }), &[]).await;
-    node_of(&pods, "end").await;
+    wait_for_node_name(&pods, "end").await;
     assert_eq!(created.await.unwrap(), ["", "", "p1", "p1", "p2", "p2", "p3"]);
     cluster.stop().await;
     tasks.iter().for_each(JoinHandle::abort);
@@ -226,7 +229,7 @@ async fn replacements_of_victims_do_not_take_the_room_back() {
 async fn only_the_description_of_a_priority_class_can_change() {
     let cluster = Cluster::start().await;
     let api: Api<PriorityClass> = Api::all(cluster.client.clone());
-    let class = add_class(&cluster.client, "p1", 1).await;
+    let class = add_priority_class(&cluster.client, "p1", 1).await;
     let patch = PatchParams::default();
     let update = PostParams::default();
     let raised = json!({ "value": 10 });
@@ -237,8 +240,8 @@ async fn only_the_description_of_a_priority_class_can_change() {
     let class = PriorityClass { description: Some("updated".into()), ..class };
     api.replace("p1", &update, &class).await.unwrap();
     let listed = api.list(&ListParams::default()).await.unwrap().items;
-    let found = listed.iter().find(|class| class.name_any() == "p1").unwrap();
-    assert_eq!((found.value, found.description.as_deref()), (1, Some("updated")));
+    let stored = listed.iter().find(|class| class.name_any() == "p1").unwrap();
+    assert_eq!((stored.value, stored.description.as_deref()), (1, Some("updated")));
     api.delete("p1", &DeleteParams::default()).await.unwrap();
     cluster.stop().await;
 }

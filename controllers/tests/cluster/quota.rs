@@ -7,11 +7,11 @@ use serde_json::{Value, json};
 
 use crate::{Cluster, eventually, typed};
 
-async fn used(api: &Api<ResourceQuota>, expected: Value) {
+async fn wait_for_quota_usage(api: &Api<ResourceQuota>, expected: Value) {
     eventually(&format!("usage {expected}"), || async {
         let quota = serde_json::to_value(api.get("q").await.unwrap()).unwrap();
-        let told = quota["status"]["hard"] == quota["spec"]["hard"];
-        (told && quota["status"]["used"] == expected).then_some(())
+        let has_current_limits = quota["status"]["hard"] == quota["spec"]["hard"];
+        (has_current_limits && quota["status"]["used"] == expected).then_some(())
     })
     .await;
 }
@@ -28,7 +28,7 @@ async fn the_status_of_a_quota_follows_creations_and_deletions() {
     quotas.create(&PostParams::default(), &quota).await.unwrap();
     // `kube-root-ca.crt` is there already or comes.
     let usage = |pods: &str, cpu: &str, maps: &str| json!({ "pods": pods, "requests.cpu": cpu, "configmaps": maps, "count/leases.coordination.k8s.io": "0" });
-    used(&quotas, usage("0", "0", "1")).await;
+    wait_for_quota_usage(&quotas, usage("0", "0", "1")).await;
 
     let pods: Api<Pod> = Api::namespaced(client.clone(), "default");
     for name in ["a", "b"] {
@@ -41,18 +41,19 @@ async fn the_status_of_a_quota_follows_creations_and_deletions() {
     let maps: Api<ConfigMap> = Api::namespaced(client.clone(), "default");
     let map: ConfigMap = typed(json!({ "metadata": { "name": "m" } }));
     maps.create(&PostParams::default(), &map).await.unwrap();
-    used(&quotas, usage("2", "400m", "2")).await;
+    wait_for_quota_usage(&quotas, usage("2", "400m", "2")).await;
 
     let done = json!({ "status": { "phase": "Succeeded" } });
     pods.patch_status("a", &PatchParams::default(), &Patch::Merge(done)).await.unwrap();
-    used(&quotas, usage("1", "200m", "2")).await;
+    wait_for_quota_usage(&quotas, usage("1", "200m", "2")).await;
     pods.delete("b", &DeleteParams::default().grace_period(0)).await.unwrap();
     maps.delete("m", &DeleteParams::default()).await.unwrap();
-    used(&quotas, usage("0", "0", "1")).await;
+    wait_for_quota_usage(&quotas, usage("0", "0", "1")).await;
 
-    let less = json!({ "spec": { "hard": { "requests.cpu": null, "pods": "1" } } });
-    quotas.patch("q", &PatchParams::default(), &Patch::Merge(less)).await.unwrap();
-    let left = json!({ "pods": "0", "configmaps": "1", "count/leases.coordination.k8s.io": "0" });
-    used(&quotas, left).await;
+    let lower_limits = json!({ "spec": { "hard": { "requests.cpu": null, "pods": "1" } } });
+    quotas.patch("q", &PatchParams::default(), &Patch::Merge(lower_limits)).await.unwrap();
+    let remaining_usage =
+        json!({ "pods": "0", "configmaps": "1", "count/leases.coordination.k8s.io": "0" });
+    wait_for_quota_usage(&quotas, remaining_usage).await;
     cluster.stop().await;
 }

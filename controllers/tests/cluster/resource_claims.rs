@@ -13,7 +13,7 @@ async fn a_pod_waits_for_its_claims_and_templates() {
     let cluster = Cluster::start().await;
     let client = &cluster.client;
     let post = PostParams::default();
-    let scheduler = preemption::schedule(&cluster);
+    let scheduler = preemption::start_scheduler(&cluster);
     let pods: Api<Pod> = Api::namespaced(client.clone(), "default");
     let pod = typed(json!({ "metadata": { "name": "p" }, "spec": {
         "containers": [{ "name": "c", "image": "any" }],

@@ -8,7 +8,7 @@ use serde_json::json;
 
 use crate::{Cluster, eventually, typed};
 
-async fn create(secrets: &Api<Secret>, name: &str, account: &str) {
+async fn create_token_secret(secrets: &Api<Secret>, name: &str, account: &str) {
     let secret = typed(json!({
         "metadata": { "name": name, "annotations": { "kubernetes.io/service-account.name": account } },
         "type": "kubernetes.io/service-account-token",
@@ -16,14 +16,14 @@ async fn create(secrets: &Api<Secret>, name: &str, account: &str) {
     secrets.create(&PostParams::default(), &secret).await.unwrap();
 }
 
-async fn token(secrets: &Api<Secret>, name: &str) -> String {
+async fn wait_for_token(secrets: &Api<Secret>, name: &str) -> String {
     eventually("a token", || async {
         String::from_utf8(secrets.get(name).await.unwrap().data?.remove("token")?.0).ok()
     })
     .await
 }
 
-async fn is_valid(cluster: &Cluster, token: &str) -> bool {
+async fn is_token_valid(cluster: &Cluster, token: &str) -> bool {
     let review: TokenReview = typed(json!({ "spec": { "token": token } }));
     let review = Api::all(cluster.client.clone()).create(&PostParams::default(), &review).await;
     review.unwrap().status.unwrap().authenticated == Some(true)
@@ -36,12 +36,12 @@ async fn a_token_lasts_as_long_as_its_secret_and_its_account() {
     let accounts: Api<ServiceAccount> = Api::namespaced(cluster.client.clone(), "default");
     let robot = typed(json!({ "metadata": { "name": "robot" }, "secrets": [{ "name": "a" }] }));
     let uid = accounts.create(&PostParams::default(), &robot).await.unwrap().uid().unwrap();
-    create(&secrets, "a", "robot").await;
-    let first = token(&secrets, "a").await;
+    create_token_secret(&secrets, "a", "robot").await;
+    let first = wait_for_token(&secrets, "a").await;
     for (name, account) in [("b", "robot"), ("lost", "nobody"), ("odd", "robot?a b")] {
-        create(&secrets, name, account).await;
+        create_token_secret(&secrets, name, account).await;
     }
-    assert!(is_valid(&cluster, &first).await);
+    assert!(is_token_valid(&cluster, &first).await);
     let used = eventually("the label of the last use", || async {
         let secret = secrets.get("a").await.unwrap();
         secret.labels().contains_key("kubernetes.io/legacy-token-last-used").then_some(secret)
@@ -54,32 +54,32 @@ async fn a_token_lasts_as_long_as_its_secret_and_its_account() {
 
     let rotate = Patch::Merge(json!({ "data": { "token": null } }));
     secrets.patch("a", &PatchParams::default(), &rotate).await.unwrap();
-    let second = token(&secrets, "a").await;
-    assert!(is_valid(&cluster, &second).await && !is_valid(&cluster, &first).await);
+    let second = wait_for_token(&secrets, "a").await;
+    assert!(is_token_valid(&cluster, &second).await && !is_token_valid(&cluster, &first).await);
 
     secrets.delete("a", &DeleteParams::default()).await.unwrap();
-    assert!(!is_valid(&cluster, &second).await);
+    assert!(!is_token_valid(&cluster, &second).await);
     eventually("the account lists no Secret", || async {
         accounts.get("robot").await.unwrap().secrets.unwrap_or_default().is_empty().then_some(())
     })
     .await;
 
-    let gone = async |name| secrets.get_opt(name).await.unwrap().is_none().then_some(());
+    let is_deleted = async |name| secrets.get_opt(name).await.unwrap().is_none().then_some(());
     for name in ["lost", "odd"] {
-        eventually("a Secret without an account is deleted", || gone(name)).await;
+        eventually("a Secret without an account is deleted", || is_deleted(name)).await;
     }
 
     // The account is replaced while no master leads.
-    let third = token(&secrets, "b").await;
+    let third = wait_for_token(&secrets, "b").await;
     cluster.stop_controllers().await;
     accounts.delete("robot", &DeleteParams::default()).await.unwrap();
     accounts.create(&PostParams::default(), &robot).await.unwrap();
-    assert!(!is_valid(&cluster, &third).await);
-    create(&secrets, "c", "robot").await;
+    assert!(!is_token_valid(&cluster, &third).await);
+    create_token_secret(&secrets, "c", "robot").await;
     cluster.start_controllers();
-    eventually("the old account's Secret is deleted", || gone("b")).await;
-    token(&secrets, "c").await;
+    eventually("the old account's Secret is deleted", || is_deleted("b")).await;
+    wait_for_token(&secrets, "c").await;
     accounts.delete("robot", &DeleteParams::default()).await.unwrap();
-    eventually("a Secret is deleted with its account", || gone("c")).await;
+    eventually("a Secret is deleted with its account", || is_deleted("c")).await;
     cluster.stop().await;
 }

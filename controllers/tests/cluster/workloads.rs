@@ -12,7 +12,7 @@ use kube::{Api, Client, ResourceExt};
 use serde_json::{Value, json};
 use skiff_test_needs::scaled;
 
-use crate::statefulsets::image;
+use crate::statefulsets::image_patch;
 use crate::{Cluster, eventually, hollow, typed};
 
 pub(crate) fn deployment(name: &str, replicas: i32, image: &str) -> Deployment {
@@ -30,7 +30,7 @@ pub(crate) fn deployment(name: &str, replicas: i32, image: &str) -> Deployment {
     }))
 }
 
-pub(crate) async fn rolled_out(client: &Client, name: &str) -> Deployment {
+pub(crate) async fn wait_for_rollout(client: &Client, name: &str) -> Deployment {
     let api: Api<Deployment> = Api::namespaced(client.clone(), "default");
     eventually(&format!("rollout of {name}"), || async {
         let deployment = api.get(name).await.unwrap();
@@ -50,49 +50,44 @@ pub(crate) async fn rolled_out(client: &Client, name: &str) -> Deployment {
     .await
 }
 
-async fn patch(client: &Client, name: &str, patch: Value) {
+async fn patch_deployment(client: &Client, name: &str, patch: Value) {
     let api: Api<Deployment> = Api::namespaced(client.clone(), "default");
     api.patch(name, &PatchParams::default(), &Patch::Strategic(&patch)).await.unwrap();
 }
 
-fn progressing(deployment: &Deployment) -> String {
+fn progressing_reason(deployment: &Deployment) -> String {
     let conditions = deployment.status.as_ref().unwrap().conditions.as_ref().unwrap();
-    conditions
-        .iter()
-        .find(|condition| condition.type_ == "Progressing")
-        .unwrap()
-        .reason
-        .clone()
-        .unwrap()
+    let progressing = conditions.iter().find(|condition| condition.type_ == "Progressing");
+    progressing.unwrap().reason.clone().unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_deployment_rolls_out_rolls_back_and_scales() {
     let cluster = Cluster::start().await;
     let client = &cluster.client;
-    let (sight, nodes) = hollow::start(client).await;
+    let (hollow_state, nodes) = hollow::start_two_nodes(client).await;
     let deployments: Api<Deployment> = Api::namespaced(client.clone(), "default");
     let sets: Api<ReplicaSet> = Api::namespaced(client.clone(), "default");
 
     deployments.create(&PostParams::default(), &deployment("web", 4, "web:1")).await.unwrap();
-    let first = rolled_out(client, "web").await;
+    let first = wait_for_rollout(client, "web").await;
     assert_eq!(first.annotations()["deployment.kubernetes.io/revision"], "1");
     assert_eq!(first.metadata.generation, Some(1), "that annotation is no change of the user");
-    assert_eq!(progressing(&first), "NewReplicaSetAvailable");
-    assert_eq!(sight.created.load(Ordering::Relaxed), 4, "no pod was made twice");
+    assert_eq!(progressing_reason(&first), "NewReplicaSetAvailable");
+    assert_eq!(hollow_state.created_pods.load(Ordering::Relaxed), 4, "no pod was made twice");
 
     // A new image: the surge is one pod, and none may be unavailable.
-    sight.watch();
-    patch(client, "web", image("web:2")).await;
-    let second = rolled_out(client, "web").await;
+    hollow_state.reset_min_and_max();
+    patch_deployment(client, "web", image_patch("web:2")).await;
+    let second = wait_for_rollout(client, "web").await;
     assert_eq!(second.annotations()["deployment.kubernetes.io/revision"], "2");
-    assert_eq!(*sight.fewest.lock().unwrap(), Some(4));
-    assert_eq!(*sight.most.lock().unwrap(), 5);
-    assert_eq!(sight.created.load(Ordering::Relaxed), 8, "each pod was replaced once");
+    assert_eq!(*hollow_state.min_ready_pods.lock().unwrap(), Some(4));
+    assert_eq!(*hollow_state.max_live_pods.lock().unwrap(), 5);
+    assert_eq!(hollow_state.created_pods.load(Ordering::Relaxed), 8, "each pod was replaced once");
 
     // The old template, as `kubectl rollout undo` sends it.
-    patch(client, "web", image("web:1")).await;
-    let third = rolled_out(client, "web").await;
+    patch_deployment(client, "web", image_patch("web:1")).await;
+    let third = wait_for_rollout(client, "web").await;
     assert_eq!(third.annotations()["deployment.kubernetes.io/revision"], "3");
     let history: Vec<(String, i32)> = sets
         .list(&ListParams::default())
@@ -112,10 +107,10 @@ async fn a_deployment_rolls_out_rolls_back_and_scales() {
         "{history:?}"
     );
 
-    patch(client, "web", json!({ "spec": { "replicas": 7 } })).await;
-    rolled_out(client, "web").await;
-    patch(client, "web", json!({ "spec": { "replicas": 2 } })).await;
-    rolled_out(client, "web").await;
+    patch_deployment(client, "web", json!({ "spec": { "replicas": 7 } })).await;
+    wait_for_rollout(client, "web").await;
+    patch_deployment(client, "web", json!({ "spec": { "replicas": 2 } })).await;
+    wait_for_rollout(client, "web").await;
 
     let events: Api<Event> = Api::namespaced(client.clone(), "default");
     eventually("scaling events", || async {
@@ -126,10 +121,15 @@ async fn a_deployment_rolls_out_rolls_back_and_scales() {
             .into_iter()
             .filter_map(|event| event.message)
             .collect();
-        let has = |end: &str| {
-            messages.iter().any(|message| message.starts_with("Scaled ") && message.ends_with(end))
+        let has_scaling_event = |suffix: &str| {
+            messages
+                .iter()
+                .any(|message| message.starts_with("Scaled ") && message.ends_with(suffix))
         };
-        (has("from 0 to 4") && has("from 4 to 7") && has("from 7 to 2")).then_some(())
+        (has_scaling_event("from 0 to 4")
+            && has_scaling_event("from 4 to 7")
+            && has_scaling_event("from 7 to 2"))
+        .then_some(())
     })
     .await;
     nodes.abort();
@@ -140,28 +140,28 @@ async fn a_deployment_rolls_out_rolls_back_and_scales() {
 async fn a_failed_rollout_keeps_the_old_pods() {
     let cluster = Cluster::start().await;
     let client = &cluster.client;
-    let (sight, nodes) = hollow::start(client).await;
+    let (hollow_state, nodes) = hollow::start_two_nodes(client).await;
     let deployments: Api<Deployment> = Api::namespaced(client.clone(), "default");
     let mut web = deployment("web", 3, "web:1");
     web.spec.as_mut().unwrap().progress_deadline_seconds = Some(2);
     deployments.create(&PostParams::default(), &web).await.unwrap();
-    rolled_out(client, "web").await;
+    wait_for_rollout(client, "web").await;
 
-    sight.stalled.store(true, Ordering::Relaxed);
-    sight.watch();
-    patch(client, "web", image("web:broken")).await;
+    hollow_state.keep_pods_pending.store(true, Ordering::Relaxed);
+    hollow_state.reset_min_and_max();
+    patch_deployment(client, "web", image_patch("web:broken")).await;
     let stalled = eventually("the deadline", || async {
         let web = deployments.get("web").await.unwrap();
-        (progressing(&web) == "ProgressDeadlineExceeded").then_some(web)
+        (progressing_reason(&web) == "ProgressDeadlineExceeded").then_some(web)
     })
     .await;
     assert_eq!(stalled.status.unwrap().available_replicas, Some(3));
-    assert_eq!(*sight.most.lock().unwrap(), 4);
+    assert_eq!(*hollow_state.max_live_pods.lock().unwrap(), 4);
 
-    sight.stalled.store(false, Ordering::Relaxed);
-    patch(client, "web", image("web:1")).await;
-    let back = rolled_out(client, "web").await;
-    assert_eq!(progressing(&back), "NewReplicaSetAvailable");
+    hollow_state.keep_pods_pending.store(false, Ordering::Relaxed);
+    patch_deployment(client, "web", image_patch("web:1")).await;
+    let rolled_back = wait_for_rollout(client, "web").await;
+    assert_eq!(progressing_reason(&rolled_back), "NewReplicaSetAvailable");
     nodes.abort();
     cluster.stop().await;
 }
@@ -170,7 +170,7 @@ async fn a_failed_rollout_keeps_the_old_pods() {
 async fn endpoints_follow_the_pods() {
     let cluster = Cluster::start().await;
     let client = &cluster.client;
-    let (_, nodes) = hollow::start(client).await;
+    let (_, nodes) = hollow::start_two_nodes(client).await;
     let service: Service = typed(json!({
         "apiVersion": "v1", "kind": "Service", "metadata": { "name": "web", "labels": { "team": "shop" } },
         "spec": { "selector": { "app": "web" }, "ports": [{ "port": 80, "targetPort": "http" }] },
@@ -179,26 +179,26 @@ async fn endpoints_follow_the_pods() {
     services.create(&PostParams::default(), &service).await.unwrap();
     let deployments: Api<Deployment> = Api::namespaced(client.clone(), "default");
     deployments.create(&PostParams::default(), &deployment("web", 3, "web:1")).await.unwrap();
-    rolled_out(client, "web").await;
+    wait_for_rollout(client, "web").await;
 
     let slices: Api<EndpointSlice> = Api::namespaced(client.clone(), "default");
-    let of_web = ListParams::default().labels("kubernetes.io/service-name=web");
-    let ready = |count: usize| {
+    let web_slices = ListParams::default().labels("kubernetes.io/service-name=web");
+    let slices_with_ready_endpoints = |count: usize| {
         let slices = slices.clone();
-        let of_web = of_web.clone();
+        let web_slices = web_slices.clone();
         async move {
-            let slices = slices.list(&of_web).await.unwrap().items;
+            let slices = slices.list(&web_slices).await.unwrap().items;
             let endpoints = slices.iter().flat_map(|slice| &slice.endpoints);
             let ready = endpoints
                 .filter(|endpoint| endpoint.conditions.as_ref().unwrap().ready == Some(true))
                 .count();
-            let ported = slices
+            let has_target_port = slices
                 .iter()
                 .any(|slice| slice.ports.iter().flatten().any(|port| port.port == Some(8080)));
-            (ready == count && (ported || count == 0)).then_some(slices.len())
+            (ready == count && (has_target_port || count == 0)).then_some(slices.len())
         }
     };
-    assert_eq!(eventually("three endpoints", || ready(3)).await, 1);
+    assert_eq!(eventually("three endpoints", || slices_with_ready_endpoints(3)).await, 1);
     let endpoints: Api<Endpoints> = Api::namespaced(client.clone(), "default");
     eventually("the same in Endpoints", || async {
         let endpoints = endpoints.get_opt("web").await.unwrap()?;
@@ -212,13 +212,13 @@ async fn endpoints_follow_the_pods() {
     let pods: Api<Pod> = Api::namespaced(client.clone(), "default");
     let victim = pods.list(&ListParams::default()).await.unwrap().items[0].name_any();
     pods.delete(&victim, &DeleteParams::default()).await.unwrap();
-    eventually("two endpoints", || ready(2)).await;
+    eventually("two endpoints", || slices_with_ready_endpoints(2)).await;
     assert!(pods.get_opt(&victim).await.unwrap().is_some(), "it still runs");
 
     // The slices are deleted with their service.
     services.delete("web", &DeleteParams::default()).await.unwrap();
     eventually("no slices", || async {
-        slices.list(&of_web).await.unwrap().items.is_empty().then_some(())
+        slices.list(&web_slices).await.unwrap().items.is_empty().then_some(())
     })
     .await;
     eventually("no Endpoints", || async {
@@ -237,8 +237,8 @@ async fn hand_made_endpoints_become_slices() {
     let service = typed(service);
     services.create(&PostParams::default(), &service).await.unwrap();
     let endpoints: Api<Endpoints> = Api::namespaced(client.clone(), "default");
-    let outside = |ip: &str| json!({ "subsets": [{ "addresses": [{ "ip": ip }], "ports": [{ "port": 5432 }] }] });
-    let mut written = outside("192.0.2.7");
+    let subsets_with_address = |ip: &str| json!({ "subsets": [{ "addresses": [{ "ip": ip }], "ports": [{ "port": 5432 }] }] });
+    let mut written = subsets_with_address("192.0.2.7");
     written["metadata"] = json!({ "name": "db" });
     let written = typed(written);
     endpoints.create(&PostParams::default(), &written).await.unwrap();
@@ -248,7 +248,7 @@ async fn hand_made_endpoints_become_slices() {
         "kubernetes.io/service-name=db,\
          endpointslice.kubernetes.io/managed-by=endpointslicemirroring-controller.k8s.io",
     );
-    let leads_to = |expected: Vec<&'static str>| {
+    let slices_have_addresses = |expected: Vec<&'static str>| {
         let slices = slices.clone();
         let mirrored = mirrored.clone();
         async move {
@@ -258,10 +258,10 @@ async fn hand_made_endpoints_become_slices() {
             (ips == expected).then_some(())
         }
     };
-    eventually("the address", || leads_to(vec!["192.0.2.7"])).await;
-    let moved = Patch::Merge(outside("192.0.2.8"));
+    eventually("the address", || slices_have_addresses(vec!["192.0.2.7"])).await;
+    let moved = Patch::Merge(subsets_with_address("192.0.2.8"));
     endpoints.patch("db", &PatchParams::default(), &moved).await.unwrap();
-    eventually("the new address", || leads_to(vec!["192.0.2.8"])).await;
+    eventually("the new address", || slices_have_addresses(vec!["192.0.2.8"])).await;
     services.delete("db", &DeleteParams::default()).await.unwrap();
     assert_eq!(endpoints.get_opt("db").await.unwrap(), None, "they go with their Service");
     eventually("no slice", || async {
@@ -275,19 +275,19 @@ async fn hand_made_endpoints_become_slices() {
 async fn a_settled_cluster_writes_nothing() {
     let cluster = Cluster::start().await;
     let client = &cluster.client;
-    let (sight, nodes) = hollow::start(client).await;
+    let (hollow_state, nodes) = hollow::start_two_nodes(client).await;
     let deployments: Api<Deployment> = Api::namespaced(client.clone(), "default");
     deployments.create(&PostParams::default(), &deployment("web", 15, "web:1")).await.unwrap();
-    rolled_out(client, "web").await;
-    assert_eq!(sight.created.load(Ordering::Relaxed), 15, "no pod was made twice");
+    wait_for_rollout(client, "web").await;
+    assert_eq!(hollow_state.created_pods.load(Ordering::Relaxed), 15, "no pod was made twice");
     let accounts: Api<ServiceAccount> = Api::namespaced(client.clone(), "kube-public");
     let maps: Api<ConfigMap> = Api::namespaced(client.clone(), "kube-public");
     eventually("the default objects of the namespace", || async {
-        let found = (
+        let default_objects = (
             accounts.get_opt("default").await.unwrap(),
             maps.get_opt("kube-root-ca.crt").await.unwrap(),
         );
-        matches!(found, (Some(_), Some(_))).then_some(())
+        matches!(default_objects, (Some(_), Some(_))).then_some(())
     })
     .await;
     let before = eventually("the last events", || async {
@@ -306,7 +306,7 @@ async fn a_settled_cluster_writes_nothing() {
 async fn a_daemon_runs_on_every_node_and_is_updated() {
     let cluster = Cluster::start().await;
     let client = &cluster.client;
-    let (sight, nodes) = hollow::start(client).await;
+    let (hollow_state, nodes) = hollow::start_two_nodes(client).await;
     let set: DaemonSet = typed(json!({
         "apiVersion": "apps/v1", "kind": "DaemonSet", "metadata": { "name": "log" },
         "spec": {
@@ -319,34 +319,34 @@ async fn a_daemon_runs_on_every_node_and_is_updated() {
     }));
     let sets: Api<DaemonSet> = Api::namespaced(client.clone(), "default");
     sets.create(&PostParams::default(), &set).await.unwrap();
-    let settled = |updated: i64| {
+    let settled = |generation: i64| {
         let sets = sets.clone();
         async move {
             let set = sets.get("log").await.unwrap();
             let status = set.status?;
             let counts = [status.updated_number_scheduled, status.number_available];
-            let done = counts == [Some(2); 2] && status.observed_generation == Some(updated);
+            let done = counts == [Some(2); 2] && status.observed_generation == Some(generation);
             done.then_some(())
         }
     };
     eventually("a pod on each node", || settled(1)).await;
     let pods: Api<Pod> = Api::namespaced(client.clone(), "default");
-    let mut on: Vec<String> = pods
+    let mut node_names: Vec<String> = pods
         .list(&ListParams::default())
         .await
         .unwrap()
         .into_iter()
         .filter_map(|pod| pod.spec?.node_name)
         .collect();
-    on.sort();
-    assert_eq!(on, ["node-1", "node-2"]);
+    node_names.sort();
+    assert_eq!(node_names, ["node-1", "node-2"]);
 
-    sight.watch();
-    let update = image("log:2");
+    hollow_state.reset_min_and_max();
+    let update = image_patch("log:2");
     sets.patch("log", &PatchParams::default(), &Patch::Strategic(&update)).await.unwrap();
     eventually("the update", || settled(2)).await;
-    assert_eq!(*sight.fewest.lock().unwrap(), Some(1), "one at a time");
-    assert_eq!(sight.created.load(Ordering::Relaxed), 4, "each pod was replaced once");
+    assert_eq!(*hollow_state.min_ready_pods.lock().unwrap(), Some(1), "one at a time");
+    assert_eq!(hollow_state.created_pods.load(Ordering::Relaxed), 4, "each pod was replaced once");
     let revisions: Api<ControllerRevision> = Api::namespaced(client.clone(), "default");
     assert_eq!(revisions.list(&ListParams::default()).await.unwrap().items.len(), 2);
 
@@ -361,8 +361,10 @@ async fn a_daemon_runs_on_every_node_and_is_updated() {
         Some("log:2".into());
     sets.create(&PostParams::default(), &set).await.unwrap();
     eventually("the new set to take the pods over", || settled(1)).await;
-    assert_eq!(sight.created.load(Ordering::Relaxed), 4, "they are the same pods");
-    sets.patch("log", &PatchParams::default(), &Patch::Strategic(&image("log:3"))).await.unwrap();
+    assert_eq!(hollow_state.created_pods.load(Ordering::Relaxed), 4, "they are the same pods");
+    sets.patch("log", &PatchParams::default(), &Patch::Strategic(&image_patch("log:3")))
+        .await
+        .unwrap();
     eventually("another update", || settled(2)).await;
     nodes.abort();
     cluster.stop().await;
@@ -372,8 +374,8 @@ async fn a_daemon_runs_on_every_node_and_is_updated() {
 async fn a_job_counts_each_pod_once() {
     let cluster = Cluster::start().await;
     let client = &cluster.client;
-    let (sight, nodes) = hollow::start(client).await;
-    sight.ending.store(true, Ordering::Relaxed);
+    let (hollow_state, nodes) = hollow::start_two_nodes(client).await;
+    hollow_state.finish_pods_at_once.store(true, Ordering::Relaxed);
     let job: Job = typed(json!({
         "apiVersion": "batch/v1", "kind": "Job", "metadata": { "name": "sum" },
         "spec": {
@@ -389,7 +391,7 @@ async fn a_job_counts_each_pod_once() {
     })
     .await;
     assert_eq!((status.succeeded, status.failed, status.active), (Some(5), None, None));
-    assert_eq!(sight.created.load(Ordering::Relaxed), 5);
+    assert_eq!(hollow_state.created_pods.load(Ordering::Relaxed), 5);
     eventually("the finished job to go", || async {
         jobs.get_opt("sum").await.unwrap().is_none().then_some(())
     })
@@ -407,10 +409,10 @@ async fn a_job_counts_each_pod_once() {
 async fn pods_of_a_deleted_job_are_deleted_or_orphaned() {
     let cluster = Cluster::start().await;
     let client = &cluster.client;
-    let (_, nodes) = hollow::start(client).await;
+    let (_, nodes) = hollow::start_two_nodes(client).await;
     let jobs: Api<Job> = Api::namespaced(client.clone(), "default");
     let pods: Api<Pod> = Api::namespaced(client.clone(), "default");
-    let running = async |name: &str| {
+    let start_job = async |name: &str| {
         let job: Job = typed(json!({
             "apiVersion": "batch/v1", "kind": "Job", "metadata": { "name": name },
             "spec": { "completions": 2, "parallelism": 2, "template": {
@@ -424,33 +426,34 @@ async fn pods_of_a_deleted_job_are_deleted_or_orphaned() {
         })
         .await;
     };
-    let gone = async |name: &str| {
+    let wait_until_job_is_deleted = async |name: &str| {
         eventually("the job to go", || async {
             jobs.get_opt(name).await.unwrap().is_none().then_some(())
         })
         .await;
     };
 
-    running("cut-short").await;
+    start_job("cut-short").await;
     jobs.delete("cut-short", &DeleteParams::background()).await.unwrap();
-    gone("cut-short").await;
+    wait_until_job_is_deleted("cut-short").await;
     eventually("its pods to go", || async {
         pods.list(&ListParams::default()).await.unwrap().items.is_empty().then_some(())
     })
     .await;
 
     // Orphaned pods lose their finalizer, so that they can be deleted.
-    running("let-go").await;
+    start_job("let-go").await;
     jobs.delete("let-go", &DeleteParams::orphan()).await.unwrap();
-    gone("let-go").await;
-    let free = eventually("its pods to be free", || async {
-        let left = pods.list(&ListParams::default()).await.unwrap().items;
-        left.iter()
+    wait_until_job_is_deleted("let-go").await;
+    let released_pods = eventually("its pods to be free", || async {
+        let remaining_pods = pods.list(&ListParams::default()).await.unwrap().items;
+        remaining_pods
+            .iter()
             .all(|pod| pod.finalizers().is_empty() && pod.owner_references().is_empty())
-            .then_some(left)
+            .then_some(remaining_pods)
     })
     .await;
-    assert_eq!(free.len(), 2);
+    assert_eq!(released_pods.len(), 2);
     nodes.abort();
     cluster.stop().await;
 }

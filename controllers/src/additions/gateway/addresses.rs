@@ -26,45 +26,56 @@ const MAX_ADDRESSES: usize = 1500;
 
 /// The addresses that users had named at the last pass. Changes of other pods need no pass.
 #[derive(Clone, Default)]
-pub(super) struct Named(Arc<Mutex<BTreeSet<IpAddr>>>);
+pub(super) struct ReferencedAddresses(Arc<Mutex<BTreeSet<IpAddr>>>);
 
-impl Named {
+impl ReferencedAddresses {
     /// Queues the changes that can change the annotation.
-    pub(super) fn watch(queue: &Queue<&'static str>, caches: &Caches) -> Self {
-        let all = Self::default();
+    pub(super) fn new_with_watches(queue: &Queue<&'static str>, caches: &Caches) -> Self {
+        let referenced = Self::default();
         queue.watches(&caches.services, |old, new| {
-            let view = |it: &Arc<Service>| (external_address(it), has_selector(it));
-            let [old, new] = [old, new].map(|it| it.map_or((None, true), view));
+            let view =
+                |service: &Arc<Service>| (external_name_address(service), has_selector(service));
+            let [old, new] = [old, new].map(|service| service.map_or((None, true), view));
             (old != new).then_some(NAME)
         });
-        let named = all.clone();
+        let addresses = referenced.clone();
         let services = caches.services.clone();
         queue.watches(&caches.slices, move |old, new| {
-            let mut both = old.into_iter().chain(new);
-            both.any(|it| !is_generated(it, &services) || named.has_any(listed(it))).then_some(NAME)
+            let needs_pass = old.into_iter().chain(new).any(|slice| {
+                !is_generated_from_selector(slice, &services)
+                    || addresses.contains_any(slice_addresses(slice))
+            });
+            needs_pass.then_some(NAME)
         });
-        let named = all.clone();
+        let addresses = referenced.clone();
         queue.watches(&caches.pods, move |old, new| {
-            old.into_iter().chain(new).any(|pod| named.has_any(held(pod))).then_some(NAME)
+            old.into_iter()
+                .chain(new)
+                .any(|pod| addresses.contains_any(pod_addresses(pod)))
+                .then_some(NAME)
         });
-        all
+        referenced
     }
 
     /// The desired value of the annotation.
-    pub(super) fn annotation(&self, caches: &Caches) -> Option<String> {
+    pub(super) fn desired_annotation(&self, caches: &Caches) -> Option<String> {
         let addresses = |generated: bool| -> BTreeSet<IpAddr> {
             let mut slices = caches.slices.all();
-            slices.retain(|slice| is_generated(slice, &caches.services) == generated);
-            slices.iter().flat_map(|slice| listed(slice)).collect()
+            slices.retain(|slice| is_generated_from_selector(slice, &caches.services) == generated);
+            slices.iter().flat_map(|slice| slice_addresses(slice)).collect()
         };
-        let mut named = addresses(false);
-        named.extend(caches.services.all().iter().filter_map(|it| external_address(it)));
+        let mut referenced = addresses(false);
+        referenced.extend(
+            caches.services.all().iter().filter_map(|service| external_name_address(service)),
+        );
         // Before the further reads, so that a change after them queues another pass.
-        self.0.lock().clone_from(&named);
+        self.0.lock().clone_from(&referenced);
         let selected = addresses(true);
         let pods = caches.pods.all();
-        let all = pods.iter().flat_map(|pod| held(pod).map(move |ip| (pod, ip)));
-        let unknown = all.filter(|(_, ip)| named.contains(ip) && !selected.contains(ip));
+        let pods_with_addresses =
+            pods.iter().flat_map(|pod| pod_addresses(pod).map(move |ip| (pod, ip)));
+        let unknown =
+            pods_with_addresses.filter(|(_, ip)| referenced.contains(ip) && !selected.contains(ip));
         let mut by_namespace = BTreeMap::<&str, BTreeSet<IpAddr>>::new();
         for (pod, ip) in unknown.take(MAX_ADDRESSES) {
             by_namespace.entry(meta::namespace(&pod.metadata)).or_default().insert(ip);
@@ -72,18 +83,20 @@ impl Named {
         (!by_namespace.is_empty()).then(|| json!(by_namespace).to_string())
     }
 
-    fn has_any(&self, mut addresses: impl Iterator<Item = IpAddr>) -> bool {
+    fn contains_any(&self, mut addresses: impl Iterator<Item = IpAddr>) -> bool {
         addresses.any(|ip| self.0.lock().contains(&ip))
     }
 }
 
-fn is_generated(slice: &EndpointSlice, services: &Cache<Service>) -> bool {
+fn is_generated_from_selector(slice: &EndpointSlice, services: &Cache<Service>) -> bool {
     meta::label(&slice.metadata, SLICE_MANAGED_BY) == Some("endpointslice-controller.k8s.io")
-        && service_of(slice).and_then(|key| services.get(&key)).is_some_and(|it| has_selector(&it))
+        && service_of(slice)
+            .and_then(|key| services.get(&key))
+            .is_some_and(|service| has_selector(&service))
 }
 
 /// The address in an `externalName` such as `10.244.0.7` or `10-244-0-7.shop.pod.cluster.local`.
-fn external_address(service: &Service) -> Option<IpAddr> {
+fn external_name_address(service: &Service) -> Option<IpAddr> {
     let name = service.spec.as_ref()?.external_name.as_deref()?;
     let label = name.split('.').next()?;
     [name.to_owned(), label.replace('-', "."), label.replace('-', ":")]
@@ -91,15 +104,23 @@ fn external_address(service: &Service) -> Option<IpAddr> {
         .find_map(|text| text.parse().ok())
 }
 
-fn listed(slice: &EndpointSlice) -> impl Iterator<Item = IpAddr> {
-    slice.endpoints.iter().flat_map(|it| &it.addresses).filter_map(|text| text.parse().ok())
+fn slice_addresses(slice: &EndpointSlice) -> impl Iterator<Item = IpAddr> {
+    slice
+        .endpoints
+        .iter()
+        .flat_map(|endpoint| &endpoint.addresses)
+        .filter_map(|text| text.parse().ok())
 }
 
 /// A pod's own addresses. One that has ended still shows them, but another pod may have them.
-fn held(pod: &Pod) -> impl Iterator<Item = IpAddr> {
-    let has_own = !is_terminal(pod) && spec(pod).host_network != Some(true);
-    let all = pod.status.as_ref().filter(|_| has_own).and_then(|status| status.pod_ips.as_ref());
-    all.into_iter().flatten().filter_map(|it| it.ip.parse().ok())
+fn pod_addresses(pod: &Pod) -> impl Iterator<Item = IpAddr> {
+    let has_own_addresses = !is_terminal(pod) && spec(pod).host_network != Some(true);
+    let pod_ips = pod
+        .status
+        .as_ref()
+        .filter(|_| has_own_addresses)
+        .and_then(|status| status.pod_ips.as_ref());
+    pod_ips.into_iter().flatten().filter_map(|pod_ip| pod_ip.ip.parse().ok())
 }
 
 #[cfg(test)]
@@ -132,7 +153,7 @@ mod tests {
             });
             caches.slices.apply(from_value(slice).unwrap());
         }
-        assert_eq!(Named::default().annotation(&caches), None);
+        assert_eq!(ReferencedAddresses::default().desired_annotation(&caches), None);
         for (namespace, ip, phase) in [
             ("a", "10.0.0.1", "Running"),
             ("b", "10.0.0.2", "Running"),
@@ -146,6 +167,6 @@ mod tests {
             caches.pods.apply(from_value(pod).unwrap());
         }
         let expected = r#"{"a":["10.0.0.1"],"b":["10.0.0.2","10.0.0.3"]}"#;
-        assert_eq!(Named::default().annotation(&caches).unwrap(), expected);
+        assert_eq!(ReferencedAddresses::default().desired_annotation(&caches).unwrap(), expected);
     }
 }

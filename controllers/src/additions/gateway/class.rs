@@ -19,13 +19,13 @@ pub(super) fn plan_status(class: &DynamicObject, now: Timestamp) -> Option<Value
         "type": "Accepted", "status": status, "reason": reason, "message": message,
         "observedGeneration": class.metadata.generation, "lastTransitionTime": meta::rfc3339(now),
     });
-    let mut all = conditions::of(observed).to_vec();
-    let accepted = conditions::keeping_time(&all, accepted);
+    let mut class_conditions = conditions::of(observed).to_vec();
+    let accepted = conditions::keeping_time(&class_conditions, accepted);
     let features: Value = FEATURES.lines().map(|name| json!({"name": name})).collect();
-    if all.contains(&accepted) && observed["supportedFeatures"] == features {
+    if class_conditions.contains(&accepted) && observed["supportedFeatures"] == features {
         return None;
     }
-    conditions::remove(&mut all, "Accepted");
-    all.insert(0, accepted);
-    Some(json!({"conditions": all, "supportedFeatures": features}))
+    conditions::remove(&mut class_conditions, "Accepted");
+    class_conditions.insert(0, accepted);
+    Some(json!({"conditions": class_conditions, "supportedFeatures": features}))
 }

@@ -18,8 +18,8 @@ use crate::framework::pods::host_ports;
 const MAX_PORTS: usize = 500;
 
 /// Whether a change of this pod can change an annotation.
-pub(super) fn matters(pod: &Pod) -> bool {
-    is_gateway(pod) || host_ports(pod).next().is_some()
+pub(super) fn affects_annotations(pod: &Pod) -> bool {
+    is_gateway_pod(pod) || host_ports(pod).next().is_some()
 }
 
 /// The gateway's pods whose annotation is outdated, each with the desired value.
@@ -30,7 +30,7 @@ pub(super) fn plan_annotations(pods: &[Arc<Pod>]) -> Vec<(&str, Option<String>)>
             by_node.entry(node_name(pod)).or_default().insert(port, Key::of(&pod.metadata));
         }
     }
-    let gateways = pods.iter().filter(|pod| is_gateway(pod));
+    let gateways = pods.iter().filter(|pod| is_gateway_pod(pod));
     let outdated = gateways.filter_map(|pod| {
         let desired = by_node.get(node_name(pod)).map(|ports| {
             let entries = ports.iter().take(MAX_PORTS).map(|((number, protocol), user)| {
@@ -44,7 +44,7 @@ pub(super) fn plan_annotations(pods: &[Arc<Pod>]) -> Vec<(&str, Option<String>)>
     outdated.collect()
 }
 
-pub(super) fn is_gateway(pod: &Pod) -> bool {
+pub(super) fn is_gateway_pod(pod: &Pod) -> bool {
     meta::namespace(&pod.metadata) == NAMESPACE
         && meta::label(&pod.metadata, POD_LABEL) == Some(NAME)
 }

@@ -4,17 +4,17 @@ use serde_json::json;
 use skiff_api::gateway::{NAME, NODE_LABEL, STARTUP_PROBE};
 use skiff_api::untyped::Place as _;
 
-use crate::additions::daemon::{self, Objects, from_field};
+use crate::additions::daemon::{self, DaemonObjects, env_var_from_field};
 
 /// In the host's network a pod sees its clients' addresses, and cannot bind a port that another
 /// program has; a `hostPort` would take it away from that program.
-pub(super) fn objects() -> Objects {
+pub(super) fn gateway_daemon_objects() -> DaemonObjects {
     let env = json!([
-        from_field("SKIFF_POD_NAME", "metadata.name"),
-        from_field("SKIFF_GATEWAY_ADDRESS", "status.hostIPs"),
+        env_var_from_field("SKIFF_POD_NAME", "metadata.name"),
+        env_var_from_field("SKIFF_GATEWAY_ADDRESS", "status.hostIPs"),
         {"name": "SKIFF_GATEWAY_TOKEN", "valueFrom": {"secretKeyRef": {"name": NAME, "key": "token"}}},
     ]);
-    let mut container = daemon::container("gateway", env, &["NET_BIND_SERVICE"]);
+    let mut container = daemon::skiff_container("gateway", env, &["NET_BIND_SERVICE"]);
     // Large uploads wait here for their length. The gateway bounds them itself.
     container.put(&["volumeMounts"], json!([{"name": "uploads", "mountPath": "/tmp"}]));
     // The command itself waits up to 10 seconds. A restart does not help a gateway that is waiting
@@ -28,9 +28,9 @@ pub(super) fn objects() -> Objects {
     container.put(&["startupProbe"], probe);
     let nodes = json!({"key": NODE_LABEL, "operator": "NotIn", "values": ["false"]});
     let token = uuid::Uuid::new_v4().to_string();
-    let mut template = daemon::template(NAME, container, Some(nodes));
+    let mut template = daemon::pod_template(NAME, container, Some(nodes));
     template.put(&["spec", "volumes"], json!([{"name": "uploads", "emptyDir": {}}]));
-    Objects {
+    DaemonObjects {
         template,
         secret: Some(json!({"metadata": {"name": NAME}, "stringData": {"token": token}})),
     }

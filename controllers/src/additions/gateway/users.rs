@@ -13,34 +13,39 @@ use crate::framework::meta;
 const MAX_HOSTS: usize = 5000;
 
 /// The class of a stripped object. For a ListenerSet it is its Gateway, as `NAMESPACE/NAME`.
-pub(super) fn class(user: &DynamicObject) -> Option<&str> {
+pub(super) fn class_or_parent(user: &DynamicObject) -> Option<&str> {
     user.data[0].as_str()
 }
 
 /// The hosts of a stripped object that get a certificate from the ingress CA.
-pub(super) fn hosts(user: &DynamicObject) -> impl Iterator<Item = &str> {
+pub(super) fn certificate_hosts(user: &DynamicObject) -> impl Iterator<Item = &str> {
     text(&user.data[1]).split_whitespace()
 }
 
 /// Of hosts with their namespaces, those that no wildcard of the same namespace covers. Clients
 /// refuse a wildcard directly below a top-level domain.
-pub(super) fn uncovered(named: &[(&str, &str)]) -> BTreeSet<String> {
-    let domains = named.iter().filter_map(|&(of, host)| Some((of, host.strip_prefix("*.")?)));
-    let domains: HashSet<_> = domains.filter(|(_, domain)| domain.contains('.')).collect();
-    let rest = named.iter().filter(|&&(of, host)| {
-        host.split_once('.')
-            .is_none_or(|(label, domain)| label == "*" || !domains.contains(&(of, domain)))
+pub(super) fn hosts_not_covered_by_wildcards(
+    namespaced_hosts: &[(&str, &str)],
+) -> BTreeSet<String> {
+    let wildcard_domains: HashSet<_> = namespaced_hosts
+        .iter()
+        .filter_map(|&(namespace, host)| Some((namespace, host.strip_prefix("*.")?)))
+        .filter(|(_, domain)| domain.contains('.'))
+        .collect();
+    let uncovered = namespaced_hosts.iter().filter(|&&(namespace, host)| {
+        let Some((label, domain)) = host.split_once('.') else { return true };
+        label == "*" || !wildcard_domains.contains(&(namespace, domain))
     });
-    rest.map(|&(_, host)| host.to_owned()).collect()
+    uncovered.map(|&(_, host)| host.to_owned()).collect()
 }
 
 /// Keeps only what [`class`] and [`hosts`] read.
-pub(super) fn strip(object: &mut DynamicObject) {
+pub(super) fn strip_to_class_and_hosts(object: &mut DynamicObject) {
     let spec = &object.data["spec"];
     let metadata = &object.metadata;
-    let parent = spec.get("parentRef").map(|to| {
-        let namespace = to["namespace"].as_str().unwrap_or(meta::namespace(metadata));
-        format!("{namespace}/{}", text(&to["name"]))
+    let parent = spec.get("parentRef").map(|parent_ref| {
+        let namespace = parent_ref["namespace"].as_str().unwrap_or(meta::namespace(metadata));
+        format!("{namespace}/{}", text(&parent_ref["name"]))
     });
     let class = spec["gatewayClassName"].as_str().or(parent.as_deref());
     let class = class
@@ -48,22 +53,24 @@ pub(super) fn strip(object: &mut DynamicObject) {
         .or(spec["ingressClassName"].as_str());
     let mut hosts: BTreeSet<String> = match spec.get("listeners") {
         Some(listeners) => {
-            let asked = items(listeners).iter().filter_map(authority::listener_hosts);
-            asked.flatten().map(str::to_lowercase).collect()
+            let requested = items(listeners).iter().filter_map(authority::listener_hosts);
+            requested.flatten().map(str::to_lowercase).collect()
         }
         None => ingress_hosts(object),
     };
-    hosts.retain(|host| is_host(host));
+    hosts.retain(|host| is_dns_name_or_wildcard(host));
     let hosts = Vec::from_iter(hosts.into_iter().take(MAX_HOSTS)).join(" ");
     object.data = json!([class, hosts]);
-    (object.metadata.annotations, object.metadata.labels) = (None, None);
+    object.metadata.annotations = None;
+    object.metadata.labels = None;
 }
 
 /// All hosts, including those with a Secret: it may be missing or damaged.
 fn ingress_hosts(ingress: &DynamicObject) -> BTreeSet<String> {
     let spec: &Value = &ingress.data["spec"];
     let annotation = |name: &str| {
-        let read = |of| meta::annotation(&ingress.metadata, &format!("{of}.kubernetes.io/{name}"));
+        let read =
+            |prefix| meta::annotation(&ingress.metadata, &format!("{prefix}.kubernetes.io/{name}"));
         read("nginx.ingress").or_else(|| read("ingress")).unwrap_or_default().to_lowercase()
     };
     let mut hosts = BTreeSet::new();
@@ -85,9 +92,9 @@ fn ingress_hosts(ingress: &DynamicObject) -> BTreeSet<String> {
 }
 
 /// Whether it is a DNS name or a wildcard. Clients send no IP address as a server name.
-fn is_host(host: &str) -> bool {
+fn is_dns_name_or_wildcard(host: &str) -> bool {
     let is_label = |label: &str| {
-        !label.is_empty() && label.bytes().all(|it| it.is_ascii_alphanumeric() || it == b'-')
+        !label.is_empty() && label.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
     };
     host.len() <= 253
         && host.strip_prefix("*.").unwrap_or(host).split('.').all(is_label)
@@ -100,9 +107,10 @@ mod tests {
 
     #[test]
     fn a_wildcard_stands_for_the_hosts_of_its_namespace() {
-        let own = ["*.a.x", "b.a.x", "c.b.a.x", "*.x", "a.x"].map(|host| ("own", host));
-        let found = uncovered(&[&own[..], &[("other", "o.a.x")]].concat());
-        assert_eq!(Vec::from_iter(found), ["*.a.x", "*.x", "a.x", "c.b.a.x", "o.a.x"]);
+        let same_namespace = ["*.a.x", "b.a.x", "c.b.a.x", "*.x", "a.x"].map(|host| ("own", host));
+        let uncovered =
+            hosts_not_covered_by_wildcards(&[&same_namespace[..], &[("other", "o.a.x")]].concat());
+        assert_eq!(Vec::from_iter(uncovered), ["*.a.x", "*.x", "a.x", "c.b.a.x", "o.a.x"]);
     }
 
     #[test]
@@ -125,9 +133,9 @@ mod tests {
             let metadata = json!({"namespace": "n", "annotations": annotations});
             let mut user: DynamicObject =
                 serde_json::from_value(json!({"metadata": metadata, "spec": spec})).unwrap();
-            strip(&mut user);
-            assert_eq!(class(&user), expected_class);
-            assert_eq!(Vec::from_iter(hosts(&user)).join(" "), expected);
+            strip_to_class_and_hosts(&mut user);
+            assert_eq!(class_or_parent(&user), expected_class);
+            assert_eq!(Vec::from_iter(certificate_hosts(&user)).join(" "), expected);
         }
     }
 }

@@ -34,20 +34,20 @@ use crate::framework::meta::{self, Key};
 use crate::framework::pods::host_ports;
 use crate::framework::queue::Queue;
 use crate::framework::runner::{Controller, Next};
-use plan::{Assignment, Cluster, is_balancer, plan_addresses, plan_status};
-use settings::Settings;
+use plan::{AddressAssignment, ClusterSnapshot, is_load_balancer, plan_addresses, plan_status};
+use settings::LoadBalancerSettings;
 
 const COMPONENT: &str = "service-controller";
 /// Delay of a pass that is ahead of the cache.
-const CACHE_DELAY: Duration = Duration::from_millis(100);
+const STALE_CACHE_DELAY: Duration = Duration::from_millis(100);
 
-pub(crate) struct LoadBalancers {
+pub(crate) struct LoadBalancerController {
     context: Context,
     /// The revision of the newest write.
-    written: AtomicU64,
+    last_written_revision: AtomicU64,
 }
 
-impl LoadBalancers {
+impl LoadBalancerController {
     /// The controller and its queue, which has only one key.
     pub(crate) fn new(context: &Context) -> (Arc<Self>, Queue<()>) {
         let queue = Queue::new();
@@ -75,32 +75,40 @@ impl LoadBalancers {
         let services = caches.services.clone();
         queue.watches(&caches.slices, move |old, new| {
             let service = services.get(&service_of(new.or(old)?)?)?;
-            (is_balancer(&service) && is_local(&service)).then_some(())
+            (is_load_balancer(&service) && is_local(&service)).then_some(())
         });
-        (Arc::new(Self { context: context.clone(), written: AtomicU64::new(0) }), queue)
+        (
+            Arc::new(Self { context: context.clone(), last_written_revision: AtomicU64::new(0) }),
+            queue,
+        )
     }
 
     /// The settings; `None` if they are invalid.
-    fn settings(&self) -> Option<Settings> {
+    fn read_settings(&self) -> Option<LoadBalancerSettings> {
         let Some(map) = self.context.caches.balancer_settings.all().pop() else {
-            return Some(Settings::default());
+            return Some(LoadBalancerSettings::default());
         };
         let report = |why| {
             let message = format!("{why}; load balancers stay as they are until this is corrected");
-            self.context.record(COMPONENT, &*map, Warning, "InvalidSettings", message);
+            self.context.record_event(COMPONENT, &*map, Warning, "InvalidSettings", message);
         };
-        Settings::read(map.data.iter().flatten()).map_err(report).ok()
+        LoadBalancerSettings::from_config_map_data(map.data.iter().flatten()).map_err(report).ok()
     }
 
-    fn has_endpoint(&self, service: &Service, node: &str) -> bool {
-        let slices = self.context.caches.slices.indexed(&Key::of(&service.metadata).to_string());
+    fn has_ready_endpoint_on_node(&self, service: &Service, node: &str) -> bool {
+        let slices =
+            self.context.caches.slices.by_index_term(&Key::of(&service.metadata).to_string());
         slices.iter().flat_map(|slice| slice.endpoints.iter()).any(|endpoint| {
             endpoint.node_name.as_deref() == Some(node)
                 && endpoint.conditions.as_ref().and_then(|state| state.ready) != Some(false)
         })
     }
 
-    async fn apply(&self, service: &Service, assignment: Option<Assignment>) -> Result<(), Error> {
+    async fn apply_assignment(
+        &self,
+        service: &Service,
+        assignment: Option<AddressAssignment>,
+    ) -> Result<(), Error> {
         let Some(status) = plan_status(service, assignment.as_ref(), meta::now()) else {
             return Ok(());
         };
@@ -113,42 +121,58 @@ impl LoadBalancers {
         let patch = Patch::Merge(&patch);
         let written = ignore_not_found(api.patch_status_for_metadata(name, &params, &patch).await)
             .doing(|| format!("write the addresses of service {namespace}/{name}"))?;
-        self.written.fetch_max(written.as_ref().map_or(0, meta::revision), Ordering::Relaxed);
+        self.last_written_revision
+            .fetch_max(written.as_ref().map_or(0, meta::revision), Ordering::Relaxed);
         let Some(assignment) = assignment else { return Ok(()) };
         let (severity, reason) = match (&assignment.addresses[..], &assignment.obstacle) {
             ([], None) => (Normal, "EnsuringLoadBalancer"),
             ([], Some(_)) => (Warning, "SyncLoadBalancerFailed"),
             _ => (Normal, "EnsuredLoadBalancer"),
         };
-        self.context.record(COMPONENT, service, severity, reason, assignment.message());
+        self.context.record_event(
+            COMPONENT,
+            service,
+            severity,
+            reason,
+            assignment.status_message(),
+        );
         Ok(())
     }
 }
 
-impl Controller for LoadBalancers {
+impl Controller for LoadBalancerController {
     type Key = ();
     const NAME: &'static str = "load-balancers";
 
     async fn pass(&self, (): &()) -> Result<Next, Error> {
         let caches = &self.context.caches;
-        if caches.services.revision() < self.written.load(Ordering::Relaxed) {
-            return Ok(Next::After(CACHE_DELAY));
+        if caches.services.revision() < self.last_written_revision.load(Ordering::Relaxed) {
+            return Ok(Next::After(STALE_CACHE_DELAY));
         }
-        let Some(settings) = self.settings() else { return Ok(Next::OnChange) };
+        let Some(settings) = self.read_settings() else { return Ok(Next::OnChange) };
         let services = caches.services.all();
-        if !services.iter().any(|service| is_balancer(service) || condition(service).is_some()) {
+        if !services.iter().any(|service| is_load_balancer(service) || condition(service).is_some())
+        {
             return Ok(Next::OnChange);
         }
-        let accounts = caches.namespaces.all().into_iter();
-        let accounts = accounts.filter(|it| it.labels().contains_key("skiff.dev/user"));
-        let accounts = accounts.map(|it| it.name_any()).collect();
-        let cluster =
-            Cluster { services, nodes: caches.nodes.all(), pods: caches.pods.all(), accounts };
-        let plan = plan_addresses(&cluster, &settings, &|one, node| self.has_endpoint(one, node));
+        let namespaces = caches.namespaces.all().into_iter();
+        let user_namespaces = namespaces
+            .filter(|namespace| namespace.labels().contains_key("skiff.dev/user"))
+            .map(|namespace| namespace.name_any())
+            .collect();
+        let cluster = ClusterSnapshot {
+            services,
+            nodes: caches.nodes.all(),
+            pods: caches.pods.all(),
+            user_namespaces,
+        };
+        let plan = plan_addresses(&cluster, &settings, &|service, node| {
+            self.has_ready_endpoint_on_node(service, node)
+        });
         let mut outcome = Ok(Next::OnChange);
         for (service, assignment) in plan {
             // A failed write must not hold up the other Services.
-            if let Err(err) = self.apply(service, assignment).await {
+            if let Err(err) = self.apply_assignment(service, assignment).await {
                 outcome = Err(err);
             }
         }

@@ -11,51 +11,53 @@ use skiff_api::load_balancer::{
 };
 use skiff_api::{gateway, node, pod};
 
-use super::plan::{Assignment, Cluster, HasEndpoint, is_balancer};
-use super::pool::annotation;
+use super::plan::{AddressAssignment, ClusterSnapshot, HasReadyEndpointFn, is_load_balancer};
+use super::pool::metallb_annotation;
 use crate::framework::meta::{self, Key};
 use crate::framework::pods::host_ports;
 
-pub(super) fn from_nodes(
+pub(super) fn plan_node_addresses(
     services: &[&Service],
-    cluster: &Cluster,
-    has_endpoint: HasEndpoint<'_>,
-) -> Vec<Assignment> {
-    let mut all = vec![Assignment::default(); services.len()];
-    let is_usable =
-        |one: &&Arc<Node>| node::is_ready(one) && !is_excluded(one) && !reserved(one).is_empty();
+    cluster: &ClusterSnapshot,
+    has_endpoint: HasReadyEndpointFn<'_>,
+) -> Vec<AddressAssignment> {
+    let mut assignments = vec![AddressAssignment::default(); services.len()];
+    let is_usable = |candidate: &&Arc<Node>| {
+        node::is_ready(candidate) && !is_excluded(candidate) && !reserved(candidate).is_empty()
+    };
     for node in cluster.nodes.iter().filter(is_usable) {
         for address in node_addresses(node) {
-            let mut offer = Offer::new(node, address, cluster);
-            let mut claims: Vec<_> = services.iter().zip(&mut all).collect();
+            let mut node_ports = NodeAddressPorts::new(node, address, cluster);
+            let mut claims: Vec<_> = services.iter().zip(&mut assignments).collect();
             claims.retain(|(service, _)| accepts(service, address));
-            claims.sort_by_cached_key(|(service, _)| !holds(service, address));
-            for (service, one) in claims {
-                if is_local(service) && !has_endpoint(service, offer.node) {
+            claims
+                .sort_by_cached_key(|(service, _)| !status_has_address_and_ports(service, address));
+            for (service, assignment) in claims {
+                if is_local(service) && !has_endpoint(service, node_ports.node) {
                     let why =
                         "externalTrafficPolicy: Local leaves out nodes without a ready endpoint";
-                    one.obstacle.get_or_insert_with(|| why.to_owned());
+                    assignment.obstacle.get_or_insert_with(|| why.to_owned());
                     continue;
                 }
-                match offer.take(service) {
-                    Ok(is_taken) => one.addresses.extend(is_taken.then_some(address)),
-                    Err(why) => one.obstacle = Some(why.to_string()),
+                match node_ports.take_ports(service) {
+                    Ok(is_taken) => assignment.addresses.extend(is_taken.then_some(address)),
+                    Err(why) => assignment.obstacle = Some(why.to_string()),
                 }
             }
         }
     }
     let is_foreign =
         |ip: &IpAddr| !cluster.nodes.iter().any(|node| node_addresses(node).contains(ip));
-    for (service, one) in services.iter().zip(&mut all) {
+    for (service, assignment) in services.iter().zip(&mut assignments) {
         if let Some(ip) = requested(service).filter(is_foreign) {
             let why = format!("loadBalancerIP {ip} belongs to no node: configure an address pool");
-            one.obstacle = Some(why);
-        } else if annotation(service, "loadBalancerIPs").is_some() {
+            assignment.obstacle = Some(why);
+        } else if metallb_annotation(service, "loadBalancerIPs").is_some() {
             let why = "loadBalancerIPs is ignored: configure an address pool";
-            one.obstacle.get_or_insert_with(|| why.to_owned());
+            assignment.obstacle.get_or_insert_with(|| why.to_owned());
         }
     }
-    all
+    assignments
 }
 
 /// The reason why a Service does not get a port of a node.
@@ -74,17 +76,17 @@ enum PortInUse {
 }
 
 /// One address of a node, with its ports.
-struct Offer<'a> {
+struct NodeAddressPorts<'a> {
     node: &'a str,
-    cluster: &'a Cluster,
+    cluster: &'a ClusterSnapshot,
     address: IpAddr,
     reserved: BTreeSet<&'a str>,
     /// The user of each port and protocol that rules forward already.
     users: HashMap<(i32, String), String>,
 }
 
-impl<'a> Offer<'a> {
-    fn new(node: &'a Node, address: IpAddr, cluster: &'a Cluster) -> Self {
+impl<'a> NodeAddressPorts<'a> {
+    fn new(node: &'a Node, address: IpAddr, cluster: &'a ClusterSnapshot) -> Self {
         let reserved = reserved(node).split(',').collect();
         let node = meta::name(&node.metadata);
         let mut users = HashMap::new();
@@ -94,16 +96,21 @@ impl<'a> Offer<'a> {
             }
         }
         for (spec, service) in
-            cluster.services.iter().filter_map(|it| it.spec.as_ref().zip(Some(it)))
+            cluster.services.iter().filter_map(|service| service.spec.as_ref().zip(Some(service)))
         {
-            let is_here = spec.external_ips.iter().flatten().any(|ip| ip.parse() == Ok(address))
-                && !cluster.accounts.iter().any(|it| it == meta::namespace(&service.metadata));
+            let has_this_external_ip =
+                spec.external_ips.iter().flatten().any(|ip| ip.parse() == Ok(address))
+                    && !cluster
+                        .user_namespaces
+                        .iter()
+                        .any(|namespace| namespace == meta::namespace(&service.metadata));
             for port in spec.ports.iter().flatten() {
                 // A load balancer may name its own port as node port or external address.
-                let is_own =
+                let is_own_port =
                     |number| number == port.port && spec.type_.as_deref() == Some("LoadBalancer");
-                let numbers = port.node_port.into_iter().chain(is_here.then_some(port.port));
-                for number in numbers.filter(|number| !is_own(*number)) {
+                let numbers =
+                    port.node_port.into_iter().chain(has_this_external_ip.then_some(port.port));
+                for number in numbers.filter(|number| !is_own_port(*number)) {
                     let protocol = port.protocol.as_deref().unwrap_or("TCP").to_owned();
                     users.insert((number, protocol), "a Service's nodePort or externalIPs".into());
                 }
@@ -113,12 +120,13 @@ impl<'a> Offer<'a> {
     }
 
     /// Takes all ports of a Service or none. Returns false while the node has not answered.
-    fn take(&mut self, service: &Service) -> Result<bool, PortInUse> {
-        let key = |one: &Frontend| (i32::from(one.socket.port()), one.protocol.clone());
+    fn take_ports(&mut self, service: &Service) -> Result<bool, PortInUse> {
+        let key =
+            |frontend: &Frontend| (i32::from(frontend.socket.port()), frontend.protocol.clone());
         let wanted = frontends(service, self.address);
         for frontend in &wanted {
             let is_busy = self.reserved.contains(&*format!("{frontend}{UNAVAILABLE}"));
-            if is_busy && let Some(owner) = self.gateway_service(frontend) {
+            if is_busy && let Some(owner) = self.gateway_service_on_port(frontend) {
                 let port = frontend.to_string();
                 let node = self.node.to_owned();
                 return Err(PortInUse::ByGateway { port, node, owner });
@@ -130,21 +138,25 @@ impl<'a> Offer<'a> {
                 return Err(PortInUse::ByOther { port, node, user: user.to_owned() });
             }
         }
-        let is_reserved = wanted.iter().all(|one| self.reserved.contains(&*one.to_string()));
+        let is_reserved =
+            wanted.iter().all(|frontend| self.reserved.contains(&*frontend.to_string()));
         if is_reserved {
             let namespace = meta::namespace(&service.metadata);
             let name = meta::name(&service.metadata);
-            self.users
-                .extend(wanted.iter().map(|one| (key(one), format!("service {namespace}/{name}"))));
+            self.users.extend(
+                wanted
+                    .iter()
+                    .map(|frontend| (key(frontend), format!("service {namespace}/{name}"))),
+            );
         }
         Ok(is_reserved)
     }
 
     /// The Service of the Ingresses or the Gateway that want this port on every node.
-    fn gateway_service(&self, frontend: &Frontend) -> Option<Key> {
+    fn gateway_service_on_port(&self, frontend: &Frontend) -> Option<Key> {
         let service = self.cluster.services.iter().find(|service| {
             meta::label(&service.metadata, gateway::MANAGED_BY) == Some(gateway::NAME)
-                && !is_balancer(service)
+                && !is_load_balancer(service)
                 && frontends(service, self.address).contains(frontend)
         })?;
         Some(Key::of(&service.metadata))
@@ -152,14 +164,14 @@ impl<'a> Offer<'a> {
 }
 
 /// Whether the status has `address` with all of the Service's current ports.
-pub(super) fn holds(service: &Service, address: IpAddr) -> bool {
+pub(super) fn status_has_address_and_ports(service: &Service, address: IpAddr) -> bool {
     let status = service.status.iter().filter_map(|status| status.load_balancer.as_ref());
     let entries = status.flat_map(|status| status.ingress.iter().flatten());
     let entries =
         entries.filter(|entry| entry.ip.as_ref().is_some_and(|ip| ip.parse() == Ok(address)));
     let ports = entries.flat_map(|entry| entry.ports.iter().flatten());
-    let held: HashSet<_> = ports.map(|port| (port.port, &port.protocol)).collect();
+    let listed_ports: HashSet<_> = ports.map(|port| (port.port, &port.protocol)).collect();
     frontends(service, address)
         .iter()
-        .all(|one| held.contains(&(one.socket.port().into(), &one.protocol)))
+        .all(|frontend| listed_ports.contains(&(frontend.socket.port().into(), &frontend.protocol)))
 }

@@ -14,37 +14,37 @@ use skiff_api::load_balancer::{
 };
 use skiff_api::untyped::Place as _;
 
-use super::nodes::from_nodes;
-use super::pool::{from_pool, sharing_key};
-use super::settings::{Pool, Settings};
+use super::nodes::plan_node_addresses;
+use super::pool::{plan_pool_addresses, sharing_key};
+use super::settings::{AddressPool, LoadBalancerSettings};
 use crate::framework::meta;
 
 /// Skiff's `loadBalancerClass`.
 const CLASS: &str = "skiff.dev/load-balancer";
 
 #[derive(Default)]
-pub(super) struct Cluster {
+pub(super) struct ClusterSnapshot {
     pub(super) services: Vec<Arc<Service>>,
     pub(super) nodes: Vec<Arc<Node>>,
     pub(super) pods: Vec<Arc<Pod>>,
     /// The namespaces of `skiff user`, whose external IPs give way to load balancers.
-    pub(super) accounts: Vec<String>,
+    pub(super) user_namespaces: Vec<String>,
 }
 
 #[derive(Debug, Clone, Default)]
-pub(super) struct Assignment {
+pub(super) struct AddressAssignment {
     pub(super) from_pool: bool,
     pub(super) addresses: Vec<IpAddr>,
     /// One reason why the Service lacks an address that it could have.
     pub(super) obstacle: Option<String>,
 }
 
-impl Assignment {
-    pub(super) fn has(&self, ipv4: bool) -> bool {
+impl AddressAssignment {
+    pub(super) fn has_address_of_family(&self, ipv4: bool) -> bool {
         self.addresses.iter().any(|ip| ip.is_ipv4() == ipv4)
     }
 
-    pub(super) fn message(&self) -> String {
+    pub(super) fn status_message(&self) -> String {
         let state = match (self.addresses.is_empty(), self.from_pool) {
             (true, _) if self.obstacle.is_none() => "Waiting for a ready node to reserve the ports",
             (true, _) => "No address",
@@ -56,55 +56,58 @@ impl Assignment {
 }
 
 /// Whether a Service has a ready endpoint on the node with this name.
-pub(super) type HasEndpoint<'a> = &'a dyn Fn(&Service, &str) -> bool;
+pub(super) type HasReadyEndpointFn<'a> = &'a dyn Fn(&Service, &str) -> bool;
 
 /// Our Services with their addresses, and with `None` those that are no longer ours.
 pub(super) fn plan_addresses<'a>(
-    cluster: &'a Cluster,
-    settings: &Settings,
-    has_endpoint: HasEndpoint<'_>,
-) -> Vec<(&'a Service, Option<Assignment>)> {
-    let (mut ours, others): (Vec<&Service>, Vec<_>) =
-        cluster.services.iter().map(Arc::as_ref).partition(|service| is_ours(service, settings));
-    ours.sort_by_key(|service| &service.metadata.creation_timestamp);
-    let mut assignments = if settings.pools().all(Pool::is_empty) {
-        from_nodes(&ours, cluster, has_endpoint)
+    cluster: &'a ClusterSnapshot,
+    settings: &LoadBalancerSettings,
+    has_endpoint: HasReadyEndpointFn<'_>,
+) -> Vec<(&'a Service, Option<AddressAssignment>)> {
+    let (mut managed, others): (Vec<&Service>, Vec<_>) = cluster
+        .services
+        .iter()
+        .map(Arc::as_ref)
+        .partition(|service| is_managed_by_skiff(service, settings));
+    managed.sort_by_key(|service| &service.metadata.creation_timestamp);
+    let mut assignments = if settings.all_pools().all(AddressPool::is_empty) {
+        plan_node_addresses(&managed, cluster, has_endpoint)
     } else {
         let nodes = cluster.nodes.iter().flat_map(|node| node_addresses(node));
         let used = nodes.chain(others.iter().flat_map(|service| assigned(service)));
-        from_pool(&ours, settings, used.collect())
+        plan_pool_addresses(&managed, settings, used.collect())
     };
-    for (service, assignment) in ours.iter().zip(&mut assignments) {
+    for (service, assignment) in managed.iter().zip(&mut assignments) {
         // Clients take the first address, so the primary family leads.
-        let primary = families(service).next();
+        let primary = ip_families_as_is_ipv4(service).next();
         assignment.addresses.sort_by_key(|ip| (Some(ip.is_ipv4()) != primary, *ip));
     }
     let released = others.into_iter().filter(|service| condition(service).is_some());
     let released = released.map(|service| (service, None));
-    released.chain(ours.into_iter().zip(assignments.into_iter().map(Some))).collect()
+    released.chain(managed.into_iter().zip(assignments.into_iter().map(Some))).collect()
 }
 
 /// The merge patch for a Service's status; `None` if it is up to date.
 pub(super) fn plan_status(
     service: &Service,
-    desired: Option<&Assignment>,
+    desired: Option<&AddressAssignment>,
     now: Timestamp,
 ) -> Option<Value> {
-    let all = service.status.iter().flat_map(|status| status.conditions.iter().flatten());
-    let mut all = Vec::from_iter(all.map(|one| json!(one)));
+    let observed = service.status.iter().flat_map(|status| status.conditions.iter().flatten());
+    let mut all_conditions = Vec::from_iter(observed.map(|condition| json!(condition)));
     let Some(desired) = desired else {
-        conditions::remove(&mut all, CONDITION);
-        return Some(json!({"conditions": all, "loadBalancer": {"ingress": null}}));
+        conditions::remove(&mut all_conditions, CONDITION);
+        return Some(json!({"conditions": all_conditions, "loadBalancer": {"ingress": null}}));
     };
     let status = conditions::status(!desired.addresses.is_empty());
     let reason = if desired.from_pool { FROM_POOL } else { FROM_NODES };
-    let message = desired.message();
+    let message = desired.status_message();
     let old = condition(service).filter(|old| old.status == status);
     let entry = |address: &IpAddr| {
         let mut entry = json!({"ip": address, "ipMode": "VIP"});
         if !desired.from_pool || sharing_key(service).is_some() {
             // Proxies serve a shared address only for ports that were checked.
-            let port = |one: Frontend| json!({"port": one.socket.port(), "protocol": one.protocol});
+            let port = |frontend: Frontend| json!({"port": frontend.socket.port(), "protocol": frontend.protocol});
             entry.put(
                 &["ports"],
                 frontends(service, *address).into_iter().map(port).collect::<Value>(),
@@ -114,7 +117,7 @@ pub(super) fn plan_status(
     };
     let ingress: Vec<_> = desired.addresses.iter().map(entry).collect();
     if old.is_some_and(|old| old.reason == reason && old.message == message)
-        && entries(service) == ingress
+        && ingress_entries(service) == ingress
     {
         return None;
     }
@@ -122,34 +125,35 @@ pub(super) fn plan_status(
         "type": CONDITION, "status": status, "reason": reason, "message": message,
         "lastTransitionTime": meta::time(now),
     });
-    conditions::set_last(&mut all, new);
+    conditions::set_last(&mut all_conditions, new);
     let ingress = (!ingress.is_empty()).then_some(ingress);
-    Some(json!({"conditions": all, "loadBalancer": {"ingress": ingress}}))
+    Some(json!({"conditions": all_conditions, "loadBalancer": {"ingress": ingress}}))
 }
 
-pub(super) fn is_balancer(service: &Service) -> bool {
+pub(super) fn is_load_balancer(service: &Service) -> bool {
     service.spec.as_ref().and_then(|spec| spec.type_.as_deref()) == Some("LoadBalancer")
 }
 
-fn is_ours(service: &Service, settings: &Settings) -> bool {
+fn is_managed_by_skiff(service: &Service, settings: &LoadBalancerSettings) -> bool {
     match service.spec.as_ref().and_then(|spec| spec.load_balancer_class.as_deref()) {
-        _ if !is_balancer(service) => false,
+        _ if !is_load_balancer(service) => false,
         Some(class) => class == CLASS,
         // Another program may have assigned an address first.
         None => {
-            !settings.require_class && (condition(service).is_some() || entries(service).is_empty())
+            !settings.require_class
+                && (condition(service).is_some() || ingress_entries(service).is_empty())
         }
     }
 }
 
 /// The entries of `status.loadBalancer.ingress`.
-fn entries(service: &Service) -> Vec<Value> {
+fn ingress_entries(service: &Service) -> Vec<Value> {
     let status = service.status.iter().filter_map(|status| status.load_balancer.as_ref());
     status.flat_map(|status| status.ingress.iter().flatten()).map(|entry| json!(entry)).collect()
 }
 
 /// For each of the Service's address families, whether it is IPv4.
-pub(super) fn families(service: &Service) -> impl Iterator<Item = bool> {
+pub(super) fn ip_families_as_is_ipv4(service: &Service) -> impl Iterator<Item = bool> {
     let families = service.spec.iter().flat_map(|spec| spec.ip_families.iter().flatten());
     families.map(|family| family == "IPv4")
 }

@@ -9,20 +9,20 @@ use std::net::IpAddr;
 use k8s_openapi::api::core::v1::Service;
 use skiff_api::load_balancer::{accepts, assigned, frontends, is_local, requested};
 
-use super::nodes::holds;
-use super::plan::{Assignment, families};
-use super::settings::{Pool, Settings};
+use super::nodes::status_has_address_and_ports;
+use super::plan::{AddressAssignment, ip_families_as_is_ipv4};
+use super::settings::{AddressPool, LoadBalancerSettings};
 use crate::framework::meta::{self, Key};
 
 const CONFIG_MAP: &str = "the ConfigMap kube-system/skiff-load-balancer";
 
 /// The reason why a Service gets no address from the pools.
 #[derive(Debug, thiserror::Error)]
-enum Obstacle {
+enum PoolAssignmentError {
     #[error("loadBalancerIPs: \"{0:.100}\" is no IP address")]
-    NoAddress(String),
+    InvalidAddress(String),
     #[error("both {0} and {1} are asked for: name one per family")]
-    TwoOfFamily(IpAddr, IpAddr),
+    TwoAddressesOfOneFamily(IpAddr, IpAddr),
     #[error("unknown pool: add addresses.{0:.100} to {CONFIG_MAP}")]
     UnknownPool(String),
     #[error("loadBalancerIP {0} is {1}: choose another or none")]
@@ -32,174 +32,212 @@ enum Obstacle {
 }
 
 /// `foreign` are the addresses of nodes and of other programs' Services.
-pub(super) fn from_pool(
+pub(super) fn plan_pool_addresses(
     services: &[&Service],
-    settings: &Settings,
+    settings: &LoadBalancerSettings,
     foreign: BTreeSet<IpAddr>,
-) -> Vec<Assignment> {
+) -> Vec<AddressAssignment> {
     // A holder that stays may block the move of another, which then stays too.
-    let mut staying = HashMap::new();
+    let mut blocked_moves = HashMap::new();
     loop {
-        let mut all = assign(services, settings, foreign.clone(), &staying);
-        let before = staying.len();
-        for (index, (service, one)) in services.iter().zip(&mut all).enumerate() {
-            if let Some(why) = staying.get(&index) {
-                one.obstacle.get_or_insert_with(|| why.clone());
-            } else if assigned(service).iter().any(|ip| !one.has(ip.is_ipv4())) {
-                staying.extend(one.obstacle.clone().map(|why| (index, why)));
+        let mut assignments = assign_once(services, settings, foreign.clone(), &blocked_moves);
+        let blocked_before = blocked_moves.len();
+        for (index, (service, assignment)) in services.iter().zip(&mut assignments).enumerate() {
+            if let Some(why) = blocked_moves.get(&index) {
+                assignment.obstacle.get_or_insert_with(|| why.clone());
+            } else if assigned(service)
+                .iter()
+                .any(|ip| !assignment.has_address_of_family(ip.is_ipv4()))
+            {
+                blocked_moves.extend(assignment.obstacle.clone().map(|why| (index, why)));
             }
         }
-        if staying.len() == before {
-            return all;
+        if blocked_moves.len() == blocked_before {
+            return assignments;
         }
     }
 }
 
-/// `staying` has the holders that cannot move, by index, with the reasons.
-fn assign(
+/// `blocked_moves` has the holders that cannot move, by index, with the reasons.
+fn assign_once(
     services: &[&Service],
-    settings: &Settings,
+    settings: &LoadBalancerSettings,
     foreign: BTreeSet<IpAddr>,
-    staying: &HashMap<usize, String>,
-) -> Vec<Assignment> {
-    let mut all = vec![Assignment { from_pool: true, ..Assignment::default() }; services.len()];
-    let mut users = Users { foreign, services: BTreeMap::new() };
-    let mut holders = Vec::from_iter(services.iter().zip(&mut all).enumerate());
+    blocked_moves: &HashMap<usize, String>,
+) -> Vec<AddressAssignment> {
+    let mut assignments =
+        vec![AddressAssignment { from_pool: true, ..AddressAssignment::default() }; services.len()];
+    let mut users = AddressUsers { foreign, services: BTreeMap::new() };
+    let mut holders = Vec::from_iter(services.iter().zip(&mut assignments).enumerate());
     // On a shared address, the Service whose ports have changed is the one that yields.
-    holders.sort_by_cached_key(|(_, (one, _))| !assigned(one).iter().all(|ip| holds(one, *ip)));
-    for (index, (service, one)) in holders {
+    holders.sort_by_cached_key(|(_, (service, _))| {
+        !assigned(service).iter().all(|ip| status_has_address_and_ports(service, *ip))
+    });
+    for (index, (service, assignment)) in holders {
         // An invalid annotation takes no working address away.
-        let request = Request::of(service, settings).ok().filter(|_| !staying.contains_key(&index));
+        let request = AddressRequest::from_service(service, settings)
+            .ok()
+            .filter(|_| !blocked_moves.contains_key(&index));
         for ip in assigned(service) {
-            let is_valid = settings.contains(ip)
+            let is_valid = settings.any_pool_contains(ip)
                 && accepts(service, ip)
-                && request.as_ref().is_none_or(|request| request.permits(ip));
-            if is_valid && !one.has(ip.is_ipv4()) && users.take(service, ip).is_ok() {
-                one.addresses.push(ip);
+                && request.as_ref().is_none_or(|request| request.permits_address(ip));
+            if is_valid
+                && !assignment.has_address_of_family(ip.is_ipv4())
+                && users.take_address(service, ip).is_ok()
+            {
+                assignment.addresses.push(ip);
             }
         }
     }
-    for step in [Users::assign_named, Users::assign_free] {
-        for (service, one) in
-            services.iter().zip(&mut all).filter(|(_, one)| one.obstacle.is_none())
+    for step in [AddressUsers::assign_requested_addresses, AddressUsers::assign_available_addresses]
+    {
+        for (service, assignment) in services
+            .iter()
+            .zip(&mut assignments)
+            .filter(|(_, assignment)| assignment.obstacle.is_none())
         {
-            let outcome =
-                Request::of(service, settings).and_then(|request| step(&mut users, &request, one));
-            one.obstacle = outcome.err().map(|obstacle| obstacle.to_string());
+            let outcome = AddressRequest::from_service(service, settings)
+                .and_then(|request| step(&mut users, &request, assignment));
+            assignment.obstacle = outcome.err().map(|obstacle| obstacle.to_string());
         }
     }
-    all
+    assignments
 }
 
 /// The key of the Services with which this one may share an address.
 pub(super) fn sharing_key(service: &Service) -> Option<&str> {
-    annotation(service, "allow-shared-ip")
+    metallb_annotation(service, "allow-shared-ip")
 }
 
 /// One of MetalLB's annotations, unless it is empty.
-pub(super) fn annotation<'a>(service: &'a Service, name: &str) -> Option<&'a str> {
+pub(super) fn metallb_annotation<'a>(service: &'a Service, name: &str) -> Option<&'a str> {
     let read = |prefix: &str| meta::annotation(&service.metadata, &format!("{prefix}/{name}"));
     read("metallb.io").or_else(|| read("metallb.universe.tf")).filter(|value| !value.is_empty())
 }
 
 /// The addresses that a Service asks for.
-struct Request<'a> {
+struct AddressRequest<'a> {
     service: &'a Service,
     /// At most one for each family.
     addresses: Vec<IpAddr>,
     /// The pool that the Service names.
-    named: Option<&'a Pool>,
-    default: &'a Pool,
+    named_pool: Option<&'a AddressPool>,
+    default_pool: &'a AddressPool,
 }
 
-impl<'a> Request<'a> {
-    fn of(service: &'a Service, settings: &'a Settings) -> Result<Self, Obstacle> {
+impl<'a> AddressRequest<'a> {
+    fn from_service(
+        service: &'a Service,
+        settings: &'a LoadBalancerSettings,
+    ) -> Result<Self, PoolAssignmentError> {
         let mut addresses = Vec::from_iter(requested(service));
-        for text in annotation(service, "loadBalancerIPs").iter().flat_map(|all| all.split(',')) {
-            let invalid = |_| Obstacle::NoAddress(text.to_owned());
+        for text in
+            metallb_annotation(service, "loadBalancerIPs").iter().flat_map(|list| list.split(','))
+        {
+            let invalid = |_| PoolAssignmentError::InvalidAddress(text.to_owned());
             let ip: IpAddr = text.trim().parse().map_err(invalid)?;
-            if let Some(other) =
-                addresses.iter().find(|own| **own != ip && own.is_ipv4() == ip.is_ipv4())
+            if let Some(other) = addresses
+                .iter()
+                .find(|requested| **requested != ip && requested.is_ipv4() == ip.is_ipv4())
             {
-                return Err(Obstacle::TwoOfFamily(*other, ip));
+                return Err(PoolAssignmentError::TwoAddressesOfOneFamily(*other, ip));
             }
             addresses.push(ip);
         }
         // A cluster's only pool has every name.
-        let name = annotation(service, "address-pool").filter(|_| !settings.named.is_empty());
+        let name = metallb_annotation(service, "address-pool")
+            .filter(|_| !settings.named_pools.is_empty());
         let named = name.map(|name| {
-            let unknown = || Obstacle::UnknownPool(name.to_owned());
-            settings.named.get(name).ok_or_else(unknown)
+            let unknown = || PoolAssignmentError::UnknownPool(name.to_owned());
+            settings.named_pools.get(name).ok_or_else(unknown)
         });
         let named = named.transpose()?;
         for &ip in &addresses {
             if !accepts(service, ip) {
-                return Err(refusal(ip, "of none of the Service's ipFamilies"));
+                return Err(address_unavailable(ip, "of none of the Service's ipFamilies"));
             }
-            if !named.map_or(settings.contains(ip), |pool| pool.contains(ip)) {
-                return Err(refusal(ip, "not in the pool"));
+            if !named.map_or(settings.any_pool_contains(ip), |pool| pool.contains(ip)) {
+                return Err(address_unavailable(ip, "not in the pool"));
             }
         }
-        Ok(Self { service, addresses, named, default: &settings.pool })
+        Ok(Self { service, addresses, named_pool: named, default_pool: &settings.pool })
     }
 
-    fn permits(&self, ip: IpAddr) -> bool {
-        self.named.is_none_or(|pool| pool.contains(ip))
-            && self.addresses.iter().all(|own| *own == ip || own.is_ipv4() != ip.is_ipv4())
+    fn permits_address(&self, ip: IpAddr) -> bool {
+        self.named_pool.is_none_or(|pool| pool.contains(ip))
+            && self
+                .addresses
+                .iter()
+                .all(|requested| *requested == ip || requested.is_ipv4() != ip.is_ipv4())
     }
 }
 
-fn refusal(ip: IpAddr, why: &str) -> Obstacle {
-    Obstacle::Unavailable(ip, why.to_owned())
+fn address_unavailable(ip: IpAddr, why: &str) -> PoolAssignmentError {
+    PoolAssignmentError::Unavailable(ip, why.to_owned())
 }
 
 /// The users of each address.
-struct Users<'a> {
+struct AddressUsers<'a> {
     foreign: BTreeSet<IpAddr>,
     services: BTreeMap<IpAddr, Vec<&'a Service>>,
 }
 
-impl<'a> Users<'a> {
-    fn assign_named(
+impl<'a> AddressUsers<'a> {
+    fn assign_requested_addresses(
         &mut self,
-        request: &Request<'a>,
-        one: &mut Assignment,
-    ) -> Result<(), Obstacle> {
+        request: &AddressRequest<'a>,
+        assignment: &mut AddressAssignment,
+    ) -> Result<(), PoolAssignmentError> {
         for &ip in &request.addresses {
-            if !one.has(ip.is_ipv4()) {
-                self.take(request.service, ip)?;
-                one.addresses.push(ip);
+            if !assignment.has_address_of_family(ip.is_ipv4()) {
+                self.take_address(request.service, ip)?;
+                assignment.addresses.push(ip);
             }
         }
         Ok(())
     }
 
-    fn assign_free(&mut self, request: &Request<'a>, one: &mut Assignment) -> Result<(), Obstacle> {
+    fn assign_available_addresses(
+        &mut self,
+        request: &AddressRequest<'a>,
+        assignment: &mut AddressAssignment,
+    ) -> Result<(), PoolAssignmentError> {
         let service = request.service;
-        let pool = request.named.unwrap_or(request.default);
+        let pool = request.named_pool.unwrap_or(request.default_pool);
         let mut outcome = Ok(());
-        for ipv4 in Vec::from_iter(families(service).filter(|ipv4| !one.has(*ipv4))) {
+        for ipv4 in Vec::from_iter(
+            ip_families_as_is_ipv4(service).filter(|ipv4| !assignment.has_address_of_family(*ipv4)),
+        ) {
             let shared = sharing_key(service).into_iter().flat_map(|_| self.services.keys());
             let shared = shared.copied().filter(|ip| ip.is_ipv4() == ipv4 && pool.contains(*ip));
             let is_free =
                 |ip: &IpAddr| !self.foreign.contains(ip) && !self.services.contains_key(ip);
-            let candidates = Vec::from_iter(shared.chain(pool.addresses(ipv4).find(is_free)));
-            match candidates.into_iter().find(|ip| self.take(service, *ip).is_ok()) {
-                Some(ip) => one.addresses.push(ip),
-                None => outcome = Err(Obstacle::Exhausted(if ipv4 { "IPv4" } else { "IPv6" })),
+            let candidates =
+                Vec::from_iter(shared.chain(pool.addresses_of_family(ipv4).find(is_free)));
+            match candidates.into_iter().find(|ip| self.take_address(service, *ip).is_ok()) {
+                Some(ip) => assignment.addresses.push(ip),
+                None => {
+                    outcome =
+                        Err(PoolAssignmentError::Exhausted(if ipv4 { "IPv4" } else { "IPv6" }))
+                }
             }
         }
         outcome
     }
 
-    fn take(&mut self, service: &'a Service, ip: IpAddr) -> Result<(), Obstacle> {
+    fn take_address(
+        &mut self,
+        service: &'a Service,
+        ip: IpAddr,
+    ) -> Result<(), PoolAssignmentError> {
         if self.foreign.contains(&ip) {
-            return Err(refusal(ip, "in use by a node or another load balancer"));
+            return Err(address_unavailable(ip, "in use by a node or another load balancer"));
         }
         let users = self.services.entry(ip).or_default();
         for user in users.iter() {
-            if let Some(why) = conflict(service, user, ip) {
-                return Err(refusal(
+            if let Some(why) = sharing_conflict(service, user, ip) {
+                return Err(address_unavailable(
                     ip,
                     &format!("in use by service {}, {why}", Key::of(&user.metadata)),
                 ));
@@ -211,18 +249,23 @@ impl<'a> Users<'a> {
 }
 
 /// The reason why two Services cannot share an address.
-fn conflict(new: &Service, old: &Service, ip: IpAddr) -> Option<&'static str> {
+fn sharing_conflict(new: &Service, old: &Service, ip: IpAddr) -> Option<&'static str> {
     // One node announces the address, so with `Local` it needs the pods of both.
-    let pods = |one: &Service| {
-        let selector = one.spec.as_ref()?.selector.clone().filter(|_| is_local(one))?;
-        Some((one.metadata.namespace.clone(), selector))
+    let local_pod_selector = |service: &Service| {
+        let selector = service.spec.as_ref()?.selector.clone().filter(|_| is_local(service))?;
+        Some((service.metadata.namespace.clone(), selector))
     };
     if sharing_key(new).is_none() || sharing_key(new) != sharing_key(old) {
         return Some("and sharing needs the same metallb.io/allow-shared-ip on both");
     }
-    if (is_local(new) || is_local(old)) && (pods(new).is_none() || pods(new) != pods(old)) {
+    if (is_local(new) || is_local(old))
+        && (local_pod_selector(new).is_none() || local_pod_selector(new) != local_pod_selector(old))
+    {
         return Some("and externalTrafficPolicy: Local shares only with Local for the same pods");
     }
     let taken = frontends(old, ip);
-    frontends(new, ip).iter().any(|one| taken.contains(one)).then_some("with the same port")
+    frontends(new, ip)
+        .iter()
+        .any(|frontend| taken.contains(frontend))
+        .then_some("with the same port")
 }

@@ -6,11 +6,11 @@ use std::net::IpAddr;
 use ipnet::{IpAddrRange, IpNet, Ipv4AddrRange, Ipv6AddrRange};
 
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct Settings {
+pub(super) struct LoadBalancerSettings {
     /// The default pool. If all pools are empty, nodes lend their addresses.
-    pub(super) pool: Pool,
+    pub(super) pool: AddressPool,
     /// Pools for Services that ask for them, or for one of their addresses.
-    pub(super) named: HashMap<String, Pool>,
+    pub(super) named_pools: HashMap<String, AddressPool>,
     /// Whether Services without a `loadBalancerClass` are left to another program.
     pub(super) require_class: bool,
 }
@@ -26,14 +26,14 @@ pub(super) enum SettingsError {
     Range { key: String, entry: String },
 }
 
-impl Settings {
-    pub(super) fn read<'a>(
+impl LoadBalancerSettings {
+    pub(super) fn from_config_map_data<'a>(
         data: impl Iterator<Item = (&'a String, &'a String)>,
     ) -> Result<Self, SettingsError> {
         let mut settings = Self::default();
         for (key, value) in data {
             match key.as_str() {
-                "addresses" => settings.pool = Pool::read(key, value)?,
+                "addresses" => settings.pool = AddressPool::parse(key, value)?,
                 "requireClass" => {
                     settings.require_class =
                         value.parse().map_err(|_| SettingsError::RequireClass)?;
@@ -42,31 +42,31 @@ impl Settings {
                     let name = key
                         .strip_prefix("addresses.")
                         .ok_or_else(|| SettingsError::UnknownKey(key.clone()))?;
-                    settings.named.insert(name.to_owned(), Pool::read(key, value)?);
+                    settings.named_pools.insert(name.to_owned(), AddressPool::parse(key, value)?);
                 }
             }
         }
         Ok(settings)
     }
 
-    pub(super) fn pools(&self) -> impl Iterator<Item = &Pool> {
-        self.named.values().chain([&self.pool])
+    pub(super) fn all_pools(&self) -> impl Iterator<Item = &AddressPool> {
+        self.named_pools.values().chain([&self.pool])
     }
 
-    pub(super) fn contains(&self, address: IpAddr) -> bool {
-        self.pools().any(|pool| pool.contains(address))
+    pub(super) fn any_pool_contains(&self, address: IpAddr) -> bool {
+        self.all_pools().any(|pool| pool.contains(address))
     }
 }
 
 /// First and last address of each range.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct Pool(Vec<(IpAddr, IpAddr)>);
+pub(super) struct AddressPool(Vec<(IpAddr, IpAddr)>);
 
-impl Pool {
-    fn read(key: &str, value: &str) -> Result<Self, SettingsError> {
+impl AddressPool {
+    fn parse(key: &str, value: &str) -> Result<Self, SettingsError> {
         let entries = value.split([',', '\n']).map(str::trim).filter(|entry| !entry.is_empty());
         let ranges = entries.map(|entry| {
-            read_range(entry).ok_or_else(|| SettingsError::Range {
+            parse_address_range(entry).ok_or_else(|| SettingsError::Range {
                 key: key.to_owned(),
                 entry: entry.to_owned(),
             })
@@ -83,7 +83,7 @@ impl Pool {
     }
 
     /// The pool's addresses of one family. There may be too many to walk through.
-    pub(super) fn addresses(&self, ipv4: bool) -> impl Iterator<Item = IpAddr> {
+    pub(super) fn addresses_of_family(&self, ipv4: bool) -> impl Iterator<Item = IpAddr> {
         let ranges = self.0.iter().filter_map(move |range| match *range {
             (IpAddr::V4(first), IpAddr::V4(last)) if ipv4 => {
                 Some(IpAddrRange::V4(Ipv4AddrRange::new(first, last)))
@@ -98,7 +98,7 @@ impl Pool {
 }
 
 /// An IPv4 CIDR larger than /31 excludes its first and last address.
-fn read_range(text: &str) -> Option<(IpAddr, IpAddr)> {
+fn parse_address_range(text: &str) -> Option<(IpAddr, IpAddr)> {
     let (first, last): (IpAddr, IpAddr) = match text.parse::<IpNet>() {
         Ok(net) => (net.hosts().next()?, net.hosts().next_back()?),
         Err(_) => {

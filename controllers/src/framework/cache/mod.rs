@@ -25,18 +25,19 @@ use serde::de::DeserializeOwned;
 use skiff_client::{Api, Delays, Reflector, warnings, watch_with};
 use tokio_util::sync::CancellationToken;
 
-pub(crate) use self::untyped::Untyped;
-use self::untyped::{Object, Subscriber};
+pub(crate) use self::untyped::UntypedCache;
+use self::untyped::{AnyObject, Subscriber};
 use crate::framework::meta::Key;
 
 /// Delays between attempts to reconnect: the server is in the same process or one hop away.
-pub(crate) const RECONNECT: Delays = Delays::new(Duration::from_millis(50), Duration::from_secs(5));
+pub(crate) const RECONNECT_DELAYS: Delays =
+    Delays::new(Duration::from_millis(50), Duration::from_secs(5));
 
-type Events<K> = BoxStream<'static, watcher::Result<Event<K>>>;
+type EventStream<K> = BoxStream<'static, watcher::Result<Event<K>>>;
 
 /// The objects of one kind. Clones share them.
 pub(crate) struct Cache<K> {
-    pub(crate) untyped: Arc<Untyped>,
+    pub(crate) untyped: Arc<UntypedCache>,
     strip: fn(&mut K),
 }
 
@@ -47,7 +48,7 @@ impl<K> Clone for Cache<K> {
 }
 
 /// The parts of objects that a cache keeps, and the terms that find them.
-pub(crate) struct Shape<K> {
+pub(crate) struct CacheOptions<K> {
     /// Drops fields that no controller reads, to save memory. `managedFields` are
     /// always dropped.
     pub(crate) strip: fn(&mut K),
@@ -55,7 +56,7 @@ pub(crate) struct Shape<K> {
     pub(crate) index: fn(&K) -> Vec<String>,
 }
 
-impl<K> Default for Shape<K> {
+impl<K> Default for CacheOptions<K> {
     fn default() -> Self {
         Self { strip: |_| {}, index: |_| Vec::new() }
     }
@@ -63,11 +64,13 @@ impl<K> Default for Shape<K> {
 
 impl<K: Resource + Clone + Send + Sync + 'static> Cache<K> {
     /// An empty cache. It fills when `run` is polled.
-    pub(crate) fn new(Shape { strip, index }: Shape<K>) -> Self {
-        Self {
-            untyped: Untyped::new(Box::new(move |object| index(&typed::<K>(Arc::clone(object))))),
-            strip,
-        }
+    pub(crate) fn new(options: CacheOptions<K>) -> Self {
+        let CacheOptions { strip, index } = options;
+        let untyped = UntypedCache::new(Box::new(move |object| {
+            let typed_object = downcast_object::<K>(Arc::clone(object));
+            index(&typed_object)
+        }));
+        Self { untyped, strip }
     }
 
     /// Calls `subscriber` with the old and the new object of every change. It
@@ -81,31 +84,33 @@ impl<K: Resource + Clone + Send + Sync + 'static> Cache<K> {
 
     fn subscribe_boxed(&self, subscriber: Subscriber<K>) {
         self.untyped.subscribe(Box::new(move |old, new| {
-            subscriber(old.cloned().map(typed).as_ref(), new.cloned().map(typed).as_ref());
+            let old = old.cloned().map(downcast_object::<K>);
+            let new = new.cloned().map(downcast_object::<K>);
+            subscriber(old.as_ref(), new.as_ref());
         }));
     }
 
     pub(crate) fn get(&self, key: &Key) -> Option<Arc<K>> {
-        self.untyped.get(key).map(typed)
+        self.untyped.get(key).map(downcast_object)
     }
 
     /// Every object, in the order of their keys.
     pub(crate) fn all(&self) -> Vec<Arc<K>> {
-        all_typed(self.untyped.all())
+        downcast_objects(self.untyped.all())
     }
 
     pub(crate) fn in_namespace(&self, namespace: &str) -> Vec<Arc<K>> {
-        all_typed(self.untyped.in_namespace(namespace))
+        downcast_objects(self.untyped.in_namespace(namespace))
     }
 
     /// The objects indexed under `term`.
-    pub(crate) fn indexed(&self, term: &str) -> Vec<Arc<K>> {
-        self.indexed_each(&[term])
+    pub(crate) fn by_index_term(&self, term: &str) -> Vec<Arc<K>> {
+        self.by_index_terms(&[term])
     }
 
     /// The objects under each term at one moment, so that none moves between them unseen.
-    pub(crate) fn indexed_each(&self, terms: &[&str]) -> Vec<Arc<K>> {
-        all_typed(self.untyped.indexed_each(terms))
+    pub(crate) fn by_index_terms(&self, terms: &[&str]) -> Vec<Arc<K>> {
+        downcast_objects(self.untyped.by_index_terms(terms))
     }
 
     /// The newest revision seen. Every change up to it is in the cache.
@@ -133,54 +138,58 @@ impl<K: Resource + Clone + Send + Sync + 'static> Cache<K> {
     where
         K: Resource<DynamicType = ()> + DeserializeOwned,
     {
-        let events = watch_with(Api::<K>::all(client.clone()), config, RECONNECT);
-        self.clone().feed(&K::plural(&()), events, cancel.clone())
+        let events = watch_with(Api::<K>::all(client.clone()), config, RECONNECT_DELAYS);
+        self.clone().feed_from_watch(&K::plural(&()), events, cancel.clone())
     }
 
     /// Feeds the cache from a watch until cancelled. Lost connections are made
     /// again with back-off; meanwhile the cache keeps what it knows.
-    pub(crate) fn feed(
+    pub(crate) fn feed_from_watch(
         self,
         kind: &str,
-        events: Events<K>,
+        events: EventStream<K>,
         cancel: CancellationToken,
     ) -> BoxFuture<'static, ()> {
         let Self { untyped, strip } = self;
-        let events = events.map_ok(move |event| match event {
-            Event::Apply(object) => Event::Apply(stripped(object, strip)),
-            Event::Delete(object) => Event::Delete(stripped(object, strip)),
-            Event::InitApply(object) => Event::InitApply(stripped(object, strip)),
+        let untyped_events = events.map_ok(move |event| match event {
+            Event::Apply(object) => Event::Apply(strip_and_erase_type(object, strip)),
+            Event::Delete(object) => Event::Delete(strip_and_erase_type(object, strip)),
+            Event::InitApply(object) => Event::InitApply(strip_and_erase_type(object, strip)),
             Event::Init => Event::Init,
             Event::InitDone => Event::InitDone,
         });
-        feed(untyped, kind, events.boxed(), cancel)
+        feed_untyped_cache(untyped, kind, untyped_events.boxed(), cancel)
     }
 }
 
-fn feed(
-    cache: Arc<Untyped>,
+fn feed_untyped_cache(
+    cache: Arc<UntypedCache>,
     kind: &str,
-    events: Events<Object>,
+    events: EventStream<AnyObject>,
     cancel: CancellationToken,
 ) -> BoxFuture<'static, ()> {
-    let reflector = Reflector::over(kind, events).list_delays(RECONNECT).logging(warnings!());
+    let reflector =
+        Reflector::over(kind, events).list_delays(RECONNECT_DELAYS).logging(warnings!());
     let kind = kind.to_owned();
-    Box::pin(async move { cache.follow(&kind, reflector, cancel).await })
+    Box::pin(async move { cache.apply_changes_from(&kind, reflector, cancel).await })
 }
 
-fn stripped<K: Resource + Send + Sync + 'static>(mut object: K, strip: fn(&mut K)) -> Object {
+fn strip_and_erase_type<K: Resource + Send + Sync + 'static>(
+    mut object: K,
+    strip: fn(&mut K),
+) -> AnyObject {
     object.meta_mut().managed_fields = None;
     strip(&mut object);
     Arc::new(object)
 }
 
-fn typed<K: Any + Send + Sync>(object: Object) -> Arc<K> {
+fn downcast_object<K: Any + Send + Sync>(object: AnyObject) -> Arc<K> {
     let object: Arc<dyn Any + Send + Sync> = object;
     object.downcast().expect("a cache holds one kind")
 }
 
-fn all_typed<K: Any + Send + Sync>(objects: Vec<Object>) -> Vec<Arc<K>> {
-    objects.into_iter().map(typed).collect()
+fn downcast_objects<K: Any + Send + Sync>(objects: Vec<AnyObject>) -> Vec<Arc<K>> {
+    objects.into_iter().map(downcast_object).collect()
 }
 
 #[cfg(test)]
@@ -197,7 +206,7 @@ mod tests {
     /// Changes without a watch, for the tests of all controllers.
     impl<K: Resource + Send + Sync + 'static> Cache<K> {
         pub(crate) fn apply(&self, object: K) {
-            self.untyped.apply(&stripped(object, self.strip));
+            self.untyped.apply(&strip_and_erase_type(object, self.strip));
         }
 
         pub(crate) fn remove(&self, object: &K) {
@@ -205,7 +214,7 @@ mod tests {
         }
     }
 
-    fn object(namespace: &str, name: &str, version: u64, color: &str) -> ConfigMap {
+    fn config_map(namespace: &str, name: &str, version: u64, color: &str) -> ConfigMap {
         ConfigMap {
             metadata: ObjectMeta {
                 namespace: Some(namespace.into()),
@@ -218,17 +227,20 @@ mod tests {
         }
     }
 
-    fn cache() -> Cache<ConfigMap> {
-        Cache::new(Shape {
+    fn cache_indexed_by_color() -> Cache<ConfigMap> {
+        Cache::new(CacheOptions {
             index: |map| meta::labels(&map.metadata).values().cloned().collect(),
             ..Default::default()
         })
     }
 
-    fn list(cache: &Cache<ConfigMap>, objects: Vec<ConfigMap>) {
+    fn feed_complete_list(cache: &Cache<ConfigMap>, objects: Vec<ConfigMap>) {
         let events = objects.into_iter().map(Event::InitApply).chain([Event::InitDone]);
         let events = futures::stream::iter(events.map(Ok)).boxed();
-        cache.clone().feed("configmaps", events, CancellationToken::new()).now_or_never();
+        cache
+            .clone()
+            .feed_from_watch("configmaps", events, CancellationToken::new())
+            .now_or_never();
     }
 
     fn names(objects: &[Arc<ConfigMap>]) -> Vec<&str> {
@@ -237,42 +249,45 @@ mod tests {
 
     #[test]
     fn index_follows_changes() {
-        let cache = cache();
-        cache.apply(object("a", "one", 1, "red"));
-        cache.apply(object("b", "two", 2, "red"));
-        assert_eq!(names(&cache.indexed("red")), ["one", "two"]);
-        cache.apply(object("a", "one", 3, "blue"));
-        assert_eq!(names(&cache.indexed("red")), ["two"]);
-        assert_eq!(names(&cache.indexed("blue")), ["one"]);
-        assert_eq!(names(&cache.indexed_each(&["red", "green", "blue"])), ["two", "one"]);
-        cache.remove(&object("a", "one", 4, "blue"));
-        assert!(cache.indexed("blue").is_empty());
+        let cache = cache_indexed_by_color();
+        cache.apply(config_map("a", "one", 1, "red"));
+        cache.apply(config_map("b", "two", 2, "red"));
+        assert_eq!(names(&cache.by_index_term("red")), ["one", "two"]);
+        cache.apply(config_map("a", "one", 3, "blue"));
+        assert_eq!(names(&cache.by_index_term("red")), ["two"]);
+        assert_eq!(names(&cache.by_index_term("blue")), ["one"]);
+        assert_eq!(names(&cache.by_index_terms(&["red", "green", "blue"])), ["two", "one"]);
+        cache.remove(&config_map("a", "one", 4, "blue"));
+        assert!(cache.by_index_term("blue").is_empty());
         assert_eq!(names(&cache.in_namespace("b")), ["two"]);
         assert_eq!(cache.revision(), 4);
     }
 
     #[test]
     fn index_has_the_newest_version() {
-        let cache = cache();
-        cache.apply(object("a", "one", 1, "red"));
-        cache.apply(object("a", "one", 2, "red"));
-        assert_eq!(cache.indexed("red"), [Arc::new(object("a", "one", 2, "red"))]);
+        let cache = cache_indexed_by_color();
+        cache.apply(config_map("a", "one", 1, "red"));
+        cache.apply(config_map("a", "one", 2, "red"));
+        assert_eq!(cache.by_index_term("red"), [Arc::new(config_map("a", "one", 2, "red"))]);
     }
 
     #[test]
     fn no_reader_sees_a_part_of_a_list() {
-        let cache = cache();
+        let cache = cache_indexed_by_color();
         let seen = Arc::new(Mutex::new(Vec::new()));
         let reader = cache.clone();
         let log = Arc::clone(&seen);
         cache.subscribe(move |_, _| log.lock().push((reader.revision(), reader.all().len())));
-        list(&cache, vec![object("a", "later", 9, "red"), object("b", "earlier", 5, "red")]);
+        feed_complete_list(
+            &cache,
+            vec![config_map("a", "later", 9, "red"), config_map("b", "earlier", 5, "red")],
+        );
         assert_eq!(*seen.lock(), [(9, 2); 2]);
     }
 
     #[test]
     fn relisting_notifies_of_differences_only() {
-        let cache = cache();
+        let cache = cache_indexed_by_color();
         let seen = Arc::new(Mutex::new(Vec::new()));
         let log = Arc::clone(&seen);
         cache.subscribe(move |old, new| {
@@ -281,21 +296,21 @@ mod tests {
             };
             log.lock().push((name(old), name(new)));
         });
-        list(
+        feed_complete_list(
             &cache,
             vec![
-                object("a", "kept", 1, "red"),
-                object("a", "gone", 2, "red"),
-                object("a", "new", 3, "red"),
+                config_map("a", "kept", 1, "red"),
+                config_map("a", "gone", 2, "red"),
+                config_map("a", "new", 3, "red"),
             ],
         );
         seen.lock().clear();
-        list(
+        feed_complete_list(
             &cache,
             vec![
-                object("a", "kept", 1, "red"),
-                object("a", "new", 5, "red"),
-                object("a", "more", 6, "red"),
+                config_map("a", "kept", 1, "red"),
+                config_map("a", "new", 5, "red"),
+                config_map("a", "more", 6, "red"),
             ],
         );
         let expected = [

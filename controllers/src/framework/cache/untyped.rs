@@ -16,184 +16,260 @@ use tracing::debug;
 use crate::framework::meta::{self, Key};
 
 /// An object of any kind.
-pub(crate) trait Cached: Any + Send + Sync {
+pub(crate) trait CachedObject: Any + Send + Sync {
     fn metadata(&self) -> &ObjectMeta;
 }
 
-impl<K: Resource + Send + Sync + 'static> Cached for K {
+impl<K: Resource + Send + Sync + 'static> CachedObject for K {
     fn metadata(&self) -> &ObjectMeta {
         self.meta()
     }
 }
 
-pub(super) type Object = Arc<dyn Cached>;
-pub(super) type Subscriber<K> = Box<dyn Fn(Option<&Arc<K>>, Option<&Arc<K>>) + Send + Sync>;
-type Terms = Box<dyn Fn(&Object) -> Vec<String> + Send + Sync>;
-type Objects = BTreeMap<Arc<Key>, Object>;
+/// A shared pointer to a cached object of any kind.
+pub(super) type AnyObject = Arc<dyn CachedObject>;
 
-/// A cache without the type of its objects.
-pub(crate) struct Untyped {
-    state: RwLock<State>,
-    subscribers: RwLock<Vec<Subscriber<dyn Cached>>>,
-    synced: watch::Sender<bool>,
+/// A function that is called for each change, with the old and the new object. The old object is
+/// `None` for a creation, and the new object is `None` for a deletion.
+pub(super) type Subscriber<K> = Box<dyn Fn(Option<&Arc<K>>, Option<&Arc<K>>) + Send + Sync>;
+
+/// A function that returns the index terms of an object.
+type IndexFunction = Box<dyn Fn(&AnyObject) -> Vec<String> + Send + Sync>;
+
+/// Cached objects, sorted by namespace and name.
+type ObjectsByKey = BTreeMap<Arc<Key>, AnyObject>;
+
+/// A cache that does not know the Rust type of its objects.
+pub(crate) struct UntypedCache {
+    state: RwLock<CacheState>,
+    /// The functions to call for each change. They are called after the lock on `state` has been
+    /// released, so that they can read the cache.
+    subscribers: RwLock<Vec<Subscriber<dyn CachedObject>>>,
+    /// Whether the first complete list has arrived. Tasks can wait for this value to become true.
+    synced_tx: watch::Sender<bool>,
 }
 
-struct State {
-    objects: Objects,
-    terms: Terms,
-    /// Holds the objects too: each pass of a large workload reads thousands of them.
-    index: HashMap<String, Objects>,
+/// The content of a cache. One lock protects all fields, so that they always agree.
+struct CacheState {
+    /// All objects in the cache.
+    objects: ObjectsByKey,
+    /// The function that computes the index terms of an object.
+    index_terms_of: IndexFunction,
+    /// The objects that have each index term. The index stores the objects and not only their
+    /// keys, because each pass of a large workload reads thousands of objects.
+    index: HashMap<String, ObjectsByKey>,
+    /// The newest revision that the cache has seen.
     revision: u64,
 }
 
-impl Untyped {
-    pub(super) fn new(terms: Terms) -> Arc<Self> {
-        let state = State { objects: BTreeMap::new(), terms, index: HashMap::new(), revision: 0 };
-        let subscribers = RwLock::default();
-        let synced = watch::Sender::new(false);
-        Arc::new(Self { state: RwLock::new(state), subscribers, synced })
+/// A difference between the cache and a new list, which the subscribers have to learn about.
+struct ObjectChange {
+    /// The object that was in the cache, or `None` if the object is new.
+    old: Option<AnyObject>,
+    /// The object in the new list, or `None` if the object was deleted.
+    new: Option<AnyObject>,
+}
+
+impl UntypedCache {
+    /// Creates an empty cache that indexes its objects with `index_terms_of`.
+    pub(super) fn new(index_terms_of: IndexFunction) -> Arc<Self> {
+        let state = CacheState {
+            objects: BTreeMap::new(),
+            index_terms_of,
+            index: HashMap::new(),
+            revision: 0,
+        };
+        Arc::new(Self {
+            state: RwLock::new(state),
+            subscribers: RwLock::default(),
+            synced_tx: watch::Sender::new(false),
+        })
     }
 
-    pub(crate) fn subscribe(&self, subscriber: Subscriber<dyn Cached>) {
+    /// Registers a function that is called for every later change.
+    pub(crate) fn subscribe(&self, subscriber: Subscriber<dyn CachedObject>) {
         self.subscribers.write().push(subscriber);
     }
 
-    pub(super) fn get(&self, key: &Key) -> Option<Object> {
+    pub(super) fn get(&self, key: &Key) -> Option<AnyObject> {
         self.state.read().objects.get(key).cloned()
     }
 
-    pub(super) fn all(&self) -> Vec<Object> {
+    pub(super) fn all(&self) -> Vec<AnyObject> {
         self.state.read().objects.values().cloned().collect()
     }
 
-    pub(super) fn in_namespace(&self, namespace: &str) -> Vec<Object> {
+    pub(super) fn in_namespace(&self, namespace: &str) -> Vec<AnyObject> {
         let state = self.state.read();
-        let rest = state.objects.range::<Key, _>(Key::new(namespace, "")..);
-        let range = rest.take_while(|(key, _)| key.namespace == namespace);
-        range.map(|(_, object)| Arc::clone(object)).collect()
+
+        // Keys are sorted by namespace first. So start at the namespace's smallest possible key,
+        // and stop at the first key of another namespace.
+        let smallest_key = Key::new(namespace, "");
+        let later_entries = state.objects.range::<Key, _>(smallest_key..);
+        let entries = later_entries.take_while(|(key, _)| key.namespace == namespace);
+        entries.map(|(_, object)| Arc::clone(object)).collect()
     }
 
-    pub(super) fn indexed_each(&self, terms: &[&str]) -> Vec<Object> {
+    /// Returns the objects that have any of the index terms, in the order of the terms.
+    pub(super) fn by_index_terms(&self, terms: &[&str]) -> Vec<AnyObject> {
         let state = self.state.read();
-        let found = terms.iter().filter_map(|term| state.index.get(*term));
-        found.flat_map(BTreeMap::values).cloned().collect()
+        let objects_per_term = terms.iter().filter_map(|term| state.index.get(*term));
+        objects_per_term.flat_map(BTreeMap::values).cloned().collect()
     }
 
     pub(super) fn revision(&self) -> u64 {
         self.state.read().revision
     }
 
-    /// Whether the first list is in.
+    /// Returns whether the cache has received its first complete list.
     pub(crate) fn is_synced(&self) -> bool {
-        *self.synced.borrow()
+        *self.synced_tx.borrow()
     }
 
-    /// Waits until the first list is in.
+    /// Waits until the cache has received its first complete list.
     pub(crate) async fn synced(&self) {
-        // The sender lives in `self`, so the wait cannot fail.
-        let _ = self.synced.subscribe().wait_for(|synced| *synced).await;
+        let mut synced_rx = self.synced_tx.subscribe();
+        // Waiting fails only if the sender is dropped, which cannot happen while `self` exists.
+        let _ = synced_rx.wait_for(|is_synced| *is_synced).await;
     }
 
-    /// Applies the changes of a watch until cancelled.
-    pub(super) async fn follow(
+    /// Applies each change that `reflector` reports to the cache, until `cancel` is cancelled.
+    pub(super) async fn apply_changes_from(
         &self,
         kind: &str,
-        reflector: Reflector<Object>,
+        reflector: Reflector<AnyObject>,
         cancel: CancellationToken,
     ) {
+        // With `whole_lists`, the reflector never delivers the objects of a list that fails.
         let mut reflector = reflector.keyed(|object| Key::of(object.metadata())).whole_lists();
-        let mut listed = Vec::new();
+        let mut listed_objects = Vec::new();
+
         while let Some(change) = cancel.run_until_cancelled(reflector.next()).await {
             match change {
+                // Collect the objects of a list, and store all of them when the list is complete.
                 Change::Listing => {}
-                Change::Put(object) if reflector.is_listing() => listed.push(object),
-                Change::Put(object) => self.apply(&object),
-                Change::Delete(object) => self.remove(object.metadata()),
+                Change::Put(object) if reflector.is_listing() => listed_objects.push(object),
                 Change::Listed(keys) => {
-                    self.replace(std::mem::take(&mut listed), &keys);
-                    self.synced.send_replace(true);
+                    let complete_list = std::mem::take(&mut listed_objects);
+                    self.replace_with_list(complete_list, &keys);
+                    self.synced_tx.send_replace(true);
                     debug!(kind, objects = keys.len(), "listed");
                 }
+
+                // Between two lists, apply each change at once.
+                Change::Put(object) => self.apply(&object),
+                Change::Delete(object) => self.remove(object.metadata()),
             }
         }
     }
 
-    /// Stores a changed object and notifies the subscribers.
-    pub(super) fn apply(&self, object: &Object) {
-        let old = self.state.write().put(object);
-        self.notify(old.as_ref(), Some(object));
+    /// Stores a new or changed object, and notifies the subscribers.
+    pub(super) fn apply(&self, object: &AnyObject) {
+        let old = self.state.write().insert_object(object);
+        self.notify_subscribers(old.as_ref(), Some(object));
     }
 
-    /// Drops a deleted object and notifies the subscribers.
+    /// Removes a deleted object, and notifies the subscribers if the object was in the cache.
     pub(super) fn remove(&self, deleted: &ObjectMeta) {
-        let old = {
-            let mut state = self.state.write();
-            state.revision = state.revision.max(meta::revision(deleted));
-            state.take(&Key::of(deleted))
-        };
+        let mut state = self.state.write();
+        state.revision = state.revision.max(meta::revision(deleted));
+        let old = state.remove_object(&Key::of(deleted));
+        drop(state);
+
         if let Some(old) = old {
-            self.notify(Some(&old), None);
+            self.notify_subscribers(Some(&old), None);
         }
     }
 
-    /// Stores a complete list in one step, then notifies the subscribers of the differences.
-    /// Passes run meanwhile and trust `revision`, which a part of the list would raise.
-    fn replace(&self, listed: Vec<Object>, keys: &BTreeSet<Key>) {
+    /// Replaces the content of the cache with a complete list, and notifies the subscribers of
+    /// the differences.
+    ///
+    /// The whole list is stored under one lock. Passes keep running during a list, and they trust
+    /// that the cache shows every change up to its revision. A part of the list could raise the
+    /// revision while older changes are still missing.
+    fn replace_with_list(&self, listed_objects: Vec<AnyObject>, listed_keys: &BTreeSet<Key>) {
         let mut state = self.state.write();
         let mut changes = Vec::new();
-        for object in listed {
-            let new = object.metadata();
-            let old = state.objects.get(&Key::of(new));
-            if old.is_none_or(|old| old.metadata().resource_version != new.resource_version) {
-                changes.push((state.put(&object), Some(object)));
+
+        // Store the listed objects that are new or have changed.
+        for object in listed_objects {
+            if !state.contains_same_revision(object.metadata()) {
+                let old = state.insert_object(&object);
+                changes.push(ObjectChange { old, new: Some(object) });
             }
         }
-        let gone: Vec<_> =
-            state.objects.keys().filter(|key| !keys.contains::<Key>(key)).cloned().collect();
-        changes.extend(gone.iter().map(|key| (state.take(key), None)));
+
+        // A cached object that is missing from the list has been deleted.
+        let unlisted_keys = state.objects.keys().filter(|key| !listed_keys.contains::<Key>(key));
+        let deleted_keys: Vec<Arc<Key>> = unlisted_keys.cloned().collect();
+        for key in &deleted_keys {
+            let old = state.remove_object(key);
+            changes.push(ObjectChange { old, new: None });
+        }
+
+        // Release the lock first, because the subscribers may read the cache.
         drop(state);
-        changes.iter().for_each(|(old, new)| self.notify(old.as_ref(), new.as_ref()));
+        for change in &changes {
+            self.notify_subscribers(change.old.as_ref(), change.new.as_ref());
+        }
     }
 
-    fn notify(&self, old: Option<&Object>, new: Option<&Object>) {
+    fn notify_subscribers(&self, old: Option<&AnyObject>, new: Option<&AnyObject>) {
         for subscriber in self.subscribers.read().iter() {
             subscriber(old, new);
         }
     }
 }
 
-impl State {
-    fn put(&mut self, object: &Object) -> Option<Object> {
+impl CacheState {
+    /// Returns whether the cache already contains this object with the same `resourceVersion`.
+    fn contains_same_revision(&self, metadata: &ObjectMeta) -> bool {
+        let cached = self.objects.get(&Key::of(metadata));
+        cached.is_some_and(|cached| cached.metadata().resource_version == metadata.resource_version)
+    }
+
+    /// Stores and indexes an object. Returns the object that it replaces, if there is such an
+    /// object.
+    fn insert_object(&mut self, object: &AnyObject) -> Option<AnyObject> {
         let key = Arc::new(Key::of(object.metadata()));
-        let terms = (self.terms)(object);
+        let terms = (self.index_terms_of)(object);
+
         self.revision = self.revision.max(meta::revision(object.metadata()));
         let old = self.objects.insert(Arc::clone(&key), Arc::clone(object));
+
+        // Move the object from its old index terms to its new index terms.
         if let Some(old) = &old {
-            self.unindex(&key, old, &terms);
+            self.remove_from_index(&key, old, &terms);
         }
         for term in terms {
-            self.index.entry(term).or_default().insert(Arc::clone(&key), Arc::clone(object));
+            let objects_with_term = self.index.entry(term).or_default();
+            objects_with_term.insert(Arc::clone(&key), Arc::clone(object));
         }
         old
     }
 
-    fn take(&mut self, key: &Key) -> Option<Object> {
+    /// Removes an object from the cache and the index. Returns the object if it was in the cache.
+    fn remove_object(&mut self, key: &Key) -> Option<AnyObject> {
         let old = self.objects.remove(key)?;
-        self.unindex(key, &old, &[]);
+        self.remove_from_index(key, &old, &[]);
         Some(old)
     }
 
-    /// Removes `old` from the index, except under the terms that are `kept`.
-    fn unindex(&mut self, key: &Key, old: &Object, kept: &[String]) {
-        for (place, term) in (self.terms)(old).iter().enumerate() {
-            // A term that has moved is removed and added again: a search would be quadratic.
-            if kept.get(place) != Some(term)
-                && let Some(objects) = self.index.get_mut(term)
-            {
-                objects.remove(key);
-                if objects.is_empty() {
-                    self.index.remove(term);
-                }
+    /// Removes the index entries of the object `old`. An entry may remain if its term is also in
+    /// `new_terms`, because the caller then overwrites the entry.
+    fn remove_from_index(&mut self, key: &Key, old: &AnyObject, new_terms: &[String]) {
+        let old_terms = (self.index_terms_of)(old);
+        for (position, term) in old_terms.iter().enumerate() {
+            // Compare only the terms at the same position, because searching `new_terms` would
+            // take quadratic time. A term whose position has changed is removed and added again.
+            if new_terms.get(position) == Some(term) {
+                continue;
+            }
+
+            let Some(objects_with_term) = self.index.get_mut(term) else { continue };
+            objects_with_term.remove(key);
+            if objects_with_term.is_empty() {
+                self.index.remove(term);
             }
         }
     }

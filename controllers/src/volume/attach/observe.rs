@@ -8,63 +8,78 @@ use k8s_openapi::api::storage::v1::VolumeAttachment;
 use skiff_api::csi;
 use skiff_api::node::is_ready;
 
-use super::plan::{User, Volume, is_exclusive, is_out_of_service, used_volumes};
+use super::plan::{CsiVolume, VolumeUser, is_exclusive, is_out_of_service, volumes_in_use};
 use crate::framework::cache::Cache;
 use crate::framework::context::Caches;
-use crate::framework::indexes::{attached_volumes, by_claim, claim_key, csi_name, volume_terms};
+use crate::framework::indexes::{
+    attached_volumes, attachment_volume_names, claim_key, claim_ref_term, csi_unique_name,
+};
 use crate::framework::meta::{self, Key};
 use crate::framework::pods;
 use crate::framework::queue::Queue;
-use crate::volume::{claim_uid, volume_name};
+use crate::volume::{bound_claim_uid, volume_name};
 
 /// The volume of a unique name. `listed` are all attachments, in place of the cached ones.
-pub(super) fn volume(caches: &Caches, name: &str, listed: Option<Vec<VolumeAttachment>>) -> Volume {
-    let sources = caches.volumes.indexed(name);
-    let mut volume = Volume { name: name.to_owned(), ..Volume::default() };
+pub(super) fn observe_volume(
+    caches: &Caches,
+    name: &str,
+    listed: Option<Vec<VolumeAttachment>>,
+) -> CsiVolume {
+    let sources = caches.volumes.by_index_term(name);
+    let mut volume = CsiVolume { name: name.to_owned(), ..CsiVolume::default() };
     volume.is_exclusive = sources.iter().any(|source| is_exclusive(source));
-    if csi::requires_attach(caches.csi_drivers.get(&Key::new("", volume.driver())).as_deref()) {
-        volume.users = sources.iter().filter_map(|one| users(caches, one)).flatten().collect();
+    if csi::requires_attach(caches.csi_drivers.get(&Key::new("", volume.driver_name())).as_deref())
+    {
+        volume.users = sources
+            .iter()
+            .filter_map(|source| pods_using_volume(caches, source))
+            .flatten()
+            .collect();
     }
-    volume.users.sort_by_key(|User { pod, .. }| {
+    volume.users.sort_by_key(|VolumeUser { pod, .. }| {
         (!has_running_container(pod), pod.metadata.creation_timestamp.clone())
     });
 
-    let terms = Vec::from_iter(sources.iter().map(|one| meta::name(&one.metadata)).chain([name]));
-    let belongs = |one: &VolumeAttachment| {
-        volume_terms(one).iter().any(|term| terms.contains(&term.as_str()))
+    let terms =
+        Vec::from_iter(sources.iter().map(|source| meta::name(&source.metadata)).chain([name]));
+    let belongs = |attachment: &VolumeAttachment| {
+        attachment_volume_names(attachment).iter().any(|term| terms.contains(&term.as_str()))
     };
     volume.attachments = match listed {
         Some(listed) => listed.into_iter().filter(belongs).map(Arc::new).collect(),
-        None => caches.attachments.indexed_each(&terms),
+        None => caches.attachments.by_index_terms(&terms),
     };
     volume.attachments.sort_by(|a, b| a.metadata.name.cmp(&b.metadata.name));
     volume.attachments.dedup_by(|a, b| a.metadata.name == b.metadata.name);
 
-    let holders = volume.attachments.iter().map(|one| one.spec.node_name.as_str());
-    let names = volume.users.iter().map(|user| pods::node_name(&user.pod)).chain(holders);
-    let mut nodes = caches.nodes.indexed(name);
+    let attached_nodes =
+        volume.attachments.iter().map(|attachment| attachment.spec.node_name.as_str());
+    let names = volume.users.iter().map(|user| pods::node_name(&user.pod)).chain(attached_nodes);
+    let mut nodes = caches.nodes.by_index_term(name);
     nodes.extend(names.filter_map(|node| caches.nodes.get(&Key::new("", node))));
     volume.nodes =
-        nodes.into_iter().map(|one| (meta::name(&one.metadata).to_owned(), one)).collect();
+        nodes.into_iter().map(|node| (meta::name(&node.metadata).to_owned(), node)).collect();
     volume
 }
 
 /// The pods that need a PersistentVolume, if it is bound.
-fn users(caches: &Caches, volume: &PersistentVolume) -> Option<Vec<User>> {
+fn pods_using_volume(caches: &Caches, volume: &PersistentVolume) -> Option<Vec<VolumeUser>> {
     let key = claim_key(volume)?;
     let source = meta::name(&volume.metadata);
     let claim = caches.claims.get(&key).filter(|claim| {
-        claim_uid(volume) == Some(meta::uid(&claim.metadata)) && volume_name(claim) == Some(source)
+        bound_claim_uid(volume) == Some(meta::uid(&claim.metadata))
+            && volume_name(claim) == Some(source)
     })?;
-    let mut all = caches.pods.indexed(&pods::with_claim(&key));
-    all.retain(|pod| {
+    let mut claim_pods = caches.pods.by_index_term(&pods::claim_user_term(&key));
+    claim_pods.retain(|pod| {
         // An ephemeral volume never uses another owner's claim of its name.
         let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
-        let mut named = volumes.filter_map(|one| one.persistent_volume_claim.as_ref());
+        let mut named = volumes.filter_map(|volume| volume.persistent_volume_claim.as_ref());
         let is_owner = meta::is_controlled_by(&claim.metadata, meta::uid(&pod.metadata));
-        needs_volumes(pod) && (is_owner || named.any(|one| one.claim_name == key.name))
+        needs_volumes(pod)
+            && (is_owner || named.any(|claim_source| claim_source.claim_name == key.name))
     });
-    Some(all.into_iter().map(|pod| User { pod, source: source.to_owned() }).collect())
+    Some(claim_pods.into_iter().map(|pod| VolumeUser { pod, source: source.to_owned() }).collect())
 }
 
 fn needs_volumes(pod: &Pod) -> bool {
@@ -74,73 +89,91 @@ fn needs_volumes(pod: &Pod) -> bool {
 }
 
 fn has_running_container(pod: &Pod) -> bool {
-    let lists = pod.status.iter().flat_map(|all| {
-        [&all.init_container_statuses, &all.container_statuses, &all.ephemeral_container_statuses]
+    let lists = pod.status.iter().flat_map(|status| {
+        [
+            &status.init_container_statuses,
+            &status.container_statuses,
+            &status.ephemeral_container_statuses,
+        ]
     });
-    lists.flatten().flatten().any(|one| one.state.as_ref().is_some_and(|it| it.running.is_some()))
+    lists
+        .flatten()
+        .flatten()
+        .any(|container| container.state.as_ref().is_some_and(|state| state.running.is_some()))
 }
 
 /// Queues the unique names of the volumes that changes concern.
 pub(super) fn set_triggers(queue: &Queue<String>, caches: &Caches) {
     queue.watches(&caches.volumes, |old, new| {
-        Vec::from_iter(old.into_iter().chain(new).filter_map(|volume| csi_name(volume)))
+        Vec::from_iter(old.into_iter().chain(new).filter_map(|volume| csi_unique_name(volume)))
     });
     let volumes = caches.volumes.clone();
     queue.watches(&caches.claims, move |old, new| {
-        of_claims(&volumes, new.or(old).map(|claim| Key::of(&claim.metadata)))
+        csi_names_of_claims(&volumes, new.or(old).map(|claim| Key::of(&claim.metadata)))
     });
     let volumes = caches.volumes.clone();
     queue.watches(&caches.pods, move |old, new| {
-        of_claims(&volumes, old.into_iter().chain(new).flat_map(|pod| pods::claims(pod)))
+        csi_names_of_claims(
+            &volumes,
+            old.into_iter().chain(new).flat_map(|pod| pods::claim_keys(pod)),
+        )
     });
     let volumes = caches.volumes.clone();
     queue.watches(&caches.csi_drivers, move |_, _| {
-        Vec::from_iter(volumes.all().iter().filter_map(|volume| csi_name(volume)))
+        Vec::from_iter(volumes.all().iter().filter_map(|volume| csi_unique_name(volume)))
     });
     let volumes = caches.volumes.clone();
     queue.watches(&caches.attachments, move |old, new| {
-        new.or(old).map(|attachment| of_attachment(&volumes, attachment)).unwrap_or_default()
+        new.or(old)
+            .map(|attachment| csi_names_of_attachment(&volumes, attachment))
+            .unwrap_or_default()
     });
     let volumes = caches.volumes.clone();
     let attachments = caches.attachments.clone();
     let all_pods = caches.pods.clone();
     queue.watches(&caches.nodes, move |old, new| {
-        let mut names =
-            Vec::from_iter((&entries(old) ^ &entries(new)).into_iter().map(|one| one.1));
+        let mut names = Vec::from_iter(
+            (&volumes_in_node_status(old) ^ &volumes_in_node_status(new))
+                .into_iter()
+                .map(|entry| entry.1),
+        );
         let state = |node: &Arc<Node>| (is_ready(node), is_out_of_service(node));
         if let Some(node) = new.or(old).filter(|_| old.map(state) != new.map(state)) {
-            let here = pods::on_node(meta::name(&node.metadata));
-            for pod in all_pods.indexed(&here) {
-                names.extend(of_claims(&volumes, pods::claims(&pod)));
+            let on_this_node = pods::node_term(meta::name(&node.metadata));
+            for pod in all_pods.by_index_term(&on_this_node) {
+                names.extend(csi_names_of_claims(&volumes, pods::claim_keys(&pod)));
             }
-            for attachment in attachments.indexed(&here) {
-                names.extend(of_attachment(&volumes, &attachment));
+            for attachment in attachments.by_index_term(&on_this_node) {
+                names.extend(csi_names_of_attachment(&volumes, &attachment));
             }
         }
         names
     });
 }
 
-fn of_claims(
+fn csi_names_of_claims(
     volumes: &Cache<PersistentVolume>,
     claims: impl IntoIterator<Item = Key>,
 ) -> Vec<String> {
-    let bound = claims.into_iter().flat_map(|claim| volumes.indexed(&by_claim(&claim)));
-    bound.filter_map(|volume| csi_name(&volume)).collect()
+    let bound = claims.into_iter().flat_map(|claim| volumes.by_index_term(&claim_ref_term(&claim)));
+    bound.filter_map(|volume| csi_unique_name(&volume)).collect()
 }
 
-fn of_attachment(volumes: &Cache<PersistentVolume>, attachment: &VolumeAttachment) -> Vec<String> {
+fn csi_names_of_attachment(
+    volumes: &Cache<PersistentVolume>,
+    attachment: &VolumeAttachment,
+) -> Vec<String> {
     let resolve = |term: String| match volumes.get(&Key::new("", &term)) {
-        Some(volume) => csi_name(&volume),
+        Some(volume) => csi_unique_name(&volume),
         None => csi::split_unique_name(&term).is_some().then_some(term),
     };
-    volume_terms(attachment).into_iter().filter_map(resolve).collect()
+    attachment_volume_names(attachment).into_iter().filter_map(resolve).collect()
 }
 
 /// The CSI volumes in both lists of a node's status.
-fn entries(node: Option<&Arc<Node>>) -> BTreeSet<(&'static str, String)> {
+fn volumes_in_node_status(node: Option<&Arc<Node>>) -> BTreeSet<(&'static str, String)> {
     let Some(node) = node else { return BTreeSet::new() };
-    let used = used_volumes(node).iter().map(|name| ("in use", name.clone()));
+    let used = volumes_in_use(node).iter().map(|name| ("in use", name.clone()));
     let attached = attached_volumes(node).into_iter().map(|name| ("attached", name));
     used.chain(attached).filter(|(_, name)| csi::split_unique_name(name).is_some()).collect()
 }

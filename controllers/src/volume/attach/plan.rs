@@ -14,27 +14,27 @@ use crate::podgc::OUT_OF_SERVICE;
 
 /// A volume of a driver. Several PersistentVolumes may stand for it.
 #[derive(Default)]
-pub(super) struct Volume {
+pub(super) struct CsiVolume {
     /// Its unique name.
     pub(super) name: String,
     /// Whether only one node may have it.
     pub(super) is_exclusive: bool,
     /// The pods that need it. Those in front get it first.
-    pub(super) users: Vec<User>,
+    pub(super) users: Vec<VolumeUser>,
     pub(super) attachments: Vec<Arc<VolumeAttachment>>,
     /// The existing nodes that have a user or an attachment, or list it as attached.
     pub(super) nodes: BTreeMap<String, Arc<Node>>,
 }
 
 /// A pod, and the PersistentVolume through which it uses the volume.
-pub(super) struct User {
+pub(super) struct VolumeUser {
     pub(super) pod: Arc<Pod>,
     pub(super) source: String,
 }
 
 /// One write. Each names a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Step<'a> {
+pub(super) enum AttachStep<'a> {
     /// Creates the attachment.
     Attach(&'a str),
     /// Adds the volume to `volumesAttached`, which lets the node mount it.
@@ -42,12 +42,12 @@ pub(super) enum Step<'a> {
     /// Removes it there.
     Withdraw(&'a str),
     /// Withdraws it and deletes the attachment, if the evidence still holds.
-    Detach(&'a str, Evidence),
+    Detach(&'a str, DetachReason),
 }
 
 /// The reason why a node can do without its attachment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Evidence {
+pub(super) enum DetachReason {
     /// The node does not use the volume, or is out of service.
     Released,
     /// The node is not ready or missing, and its time is over.
@@ -56,22 +56,22 @@ pub(super) enum Evidence {
     Unreported,
 }
 
-impl Evidence {
-    pub(super) fn holds(self, volume: &str, node: Option<&Node>) -> bool {
+impl DetachReason {
+    pub(super) fn is_true_for(self, volume: &str, node: Option<&Node>) -> bool {
         match self {
             Self::Released => node.is_some_and(|node| {
-                is_out_of_service(node) || !used_volumes(node).iter().any(|one| one == volume)
+                is_out_of_service(node) || !volumes_in_use(node).iter().any(|name| name == volume)
             }),
             Self::Lost => !node.is_some_and(is_ready),
             Self::Unreported => {
-                node.is_some_and(|node| !attached_volumes(node).iter().any(|one| one == volume))
+                node.is_some_and(|node| !attached_volumes(node).iter().any(|name| name == volume))
             }
         }
     }
 }
 
-impl Volume {
-    pub(super) fn driver(&self) -> &str {
+impl CsiVolume {
+    pub(super) fn driver_name(&self) -> &str {
         csi::split_unique_name(&self.name).unwrap_or_default().0
     }
 
@@ -81,68 +81,82 @@ impl Volume {
     }
 
     /// The controller's attachment. One with another name blocks other nodes, and is left alone.
-    pub(super) fn attachment(&self, node: &str) -> Option<&VolumeAttachment> {
+    pub(super) fn managed_attachment_on(&self, node: &str) -> Option<&VolumeAttachment> {
         let name = self.attachment_name(node);
-        self.attachments.iter().find(|one| meta::name(&one.metadata) == name).map(Arc::as_ref)
+        self.attachments
+            .iter()
+            .find(|attachment| meta::name(&attachment.metadata) == name)
+            .map(Arc::as_ref)
     }
 
     /// An attachment that keeps the volume from `node`, also while it is being deleted.
-    pub(super) fn rival(&self, node: &str) -> Option<&VolumeAttachment> {
-        let mut all = self.attachments.iter().map(Arc::as_ref);
-        all.find(|one| self.is_exclusive && one.spec.node_name != node)
+    pub(super) fn conflicting_attachment(&self, node: &str) -> Option<&VolumeAttachment> {
+        let mut attachments = self.attachments.iter().map(Arc::as_ref);
+        attachments.find(|attachment| self.is_exclusive && attachment.spec.node_name != node)
     }
 
-    pub(super) fn users_on(&self, node: &str) -> Vec<&User> {
+    pub(super) fn users_on(&self, node: &str) -> Vec<&VolumeUser> {
         self.users.iter().filter(|user| pods::node_name(&user.pod) == node).collect()
     }
 
-    pub(super) fn shows(&self, evidence: Evidence, node: &str) -> bool {
-        evidence.holds(&self.name, self.nodes.get(node).map(Arc::as_ref))
+    pub(super) fn is_reason_true_on(&self, reason: DetachReason, node: &str) -> bool {
+        reason.is_true_for(&self.name, self.nodes.get(node).map(Arc::as_ref))
     }
 
     /// The nodes with an attachment of the controller that is not being deleted.
-    fn holders(&self) -> Vec<&str> {
-        let holds = |one: &&Arc<VolumeAttachment>| {
-            meta::name(&one.metadata) == self.attachment_name(&one.spec.node_name)
-                && !meta::is_deleting(&one.metadata)
+    fn nodes_with_attachment(&self) -> Vec<&str> {
+        let is_active = |attachment: &&Arc<VolumeAttachment>| {
+            meta::name(&attachment.metadata) == self.attachment_name(&attachment.spec.node_name)
+                && !meta::is_deleting(&attachment.metadata)
         };
-        self.attachments.iter().filter(holds).map(|one| one.spec.node_name.as_str()).collect()
+        self.attachments
+            .iter()
+            .filter(is_active)
+            .map(|attachment| attachment.spec.node_name.as_str())
+            .collect()
     }
 
     /// The nodes that have the volume without a pod, and cannot report its release.
     pub(super) fn lost_nodes(&self) -> Vec<&str> {
-        let mut nodes = self.holders();
-        nodes.retain(|node| self.users_on(node).is_empty() && self.shows(Evidence::Lost, node));
+        let mut nodes = self.nodes_with_attachment();
+        nodes.retain(|node| {
+            self.users_on(node).is_empty() && self.is_reason_true_on(DetachReason::Lost, node)
+        });
         nodes
     }
 }
 
 /// Plans a pass. `overdue` are the lost nodes whose time is over.
-pub(super) fn plan<'a>(volume: &'a Volume, overdue: &[String]) -> Vec<Step<'a>> {
+pub(super) fn plan_attach_steps<'a>(
+    volume: &'a CsiVolume,
+    overdue: &[String],
+) -> Vec<AttachStep<'a>> {
     let mut steps = Vec::new();
     let is_wanted = |node: &str| !volume.users_on(node).is_empty();
-    let is_unreported = |node: &str| volume.shows(Evidence::Unreported, node);
+    let is_unreported = |node: &str| volume.is_reason_true_on(DetachReason::Unreported, node);
 
     // Detach. Of two attachments of an exclusive volume, the first in this order stays.
-    let mut holders = volume.holders();
-    holders.sort_by_key(|node| (is_unreported(node), !is_wanted(node), *node));
-    for (place, node) in holders.into_iter().enumerate() {
-        let evidence = match is_wanted(node) {
-            false if overdue.iter().any(|one| one == node) => Evidence::Lost,
-            false => Evidence::Released,
-            true if volume.is_exclusive && place > 0 => Evidence::Unreported,
+    let mut attached_nodes = volume.nodes_with_attachment();
+    attached_nodes.sort_by_key(|node| (is_unreported(node), !is_wanted(node), *node));
+    for (place, node) in attached_nodes.into_iter().enumerate() {
+        let reason = match is_wanted(node) {
+            false if overdue.iter().any(|overdue_node| overdue_node == node) => DetachReason::Lost,
+            false => DetachReason::Released,
+            true if volume.is_exclusive && place > 0 => DetachReason::Unreported,
             true => continue,
         };
-        steps.extend(volume.shows(evidence, node).then_some(Step::Detach(node, evidence)));
+        steps.extend(
+            volume.is_reason_true_on(reason, node).then_some(AttachStep::Detach(node, reason)),
+        );
     }
 
     // Tell the nodes.
     for node in volume.nodes.keys() {
-        match (volume.attachment(node).is_some_and(is_attached), is_unreported(node)) {
-            (true, true) if is_wanted(node) && volume.rival(node).is_none() => {
-                steps.push(Step::Report(node));
+        match (volume.managed_attachment_on(node).is_some_and(is_attached), is_unreported(node)) {
+            (true, true) if is_wanted(node) && volume.conflicting_attachment(node).is_none() => {
+                steps.push(AttachStep::Report(node));
             }
-            (false, false) => steps.push(Step::Withdraw(node)),
+            (false, false) => steps.push(AttachStep::Withdraw(node)),
             _ => {}
         }
     }
@@ -150,11 +164,11 @@ pub(super) fn plan<'a>(volume: &'a Volume, overdue: &[String]) -> Vec<Step<'a>> 
     // Attach.
     for node in volume.users.iter().map(|user| pods::node_name(&user.pod)) {
         if volume.nodes.get(node).is_some_and(|node| !is_hollow(node))
-            && volume.attachment(node).is_none()
-            && volume.rival(node).is_none()
-            && !steps.contains(&Step::Attach(node))
+            && volume.managed_attachment_on(node).is_none()
+            && volume.conflicting_attachment(node).is_none()
+            && !steps.contains(&AttachStep::Attach(node))
         {
-            steps.push(Step::Attach(node));
+            steps.push(AttachStep::Attach(node));
             if volume.is_exclusive {
                 break;
             }
@@ -181,6 +195,6 @@ pub(super) fn is_out_of_service(node: &Node) -> bool {
     taints(node).iter().any(|taint| taint.key == OUT_OF_SERVICE)
 }
 
-pub(crate) fn used_volumes(node: &Node) -> &[String] {
+pub(crate) fn volumes_in_use(node: &Node) -> &[String] {
     node.status.as_ref().and_then(|status| status.volumes_in_use.as_deref()).unwrap_or_default()
 }

@@ -2,15 +2,15 @@
 
 use serde_json::Value;
 
-use super::Step::{Attach, Detach, Report, Withdraw};
-use super::plan::Evidence::{Lost, Released, Unreported};
+use super::AttachStep::{Attach, Detach, Report, Withdraw};
+use super::plan::DetachReason::{Lost, Released, Unreported};
 use super::*;
 use crate::podgc::OUT_OF_SERVICE;
-use crate::testing::{at, context, server, typed};
+use crate::testing::{at, context, fake_server, typed};
 
 const NAME: &str = "kubernetes.io/csi/d^h";
 
-fn attachment(node: &str, facts: &str) -> Value {
+fn attachment_json(node: &str, facts: &str) -> Value {
     let has = |fact: &str| facts.contains(fact);
     let handle = if has("foreign") { "other" } else { "h" };
     json!({
@@ -24,7 +24,7 @@ fn attachment(node: &str, facts: &str) -> Value {
     })
 }
 
-fn node(name: &str, facts: &str) -> Value {
+fn node_json(name: &str, facts: &str) -> Value {
     let has = |fact: &str| facts.contains(fact);
     let taints = json!([{"key": OUT_OF_SERVICE}]);
     let listed = json!([{"name": NAME}]);
@@ -40,7 +40,7 @@ fn node(name: &str, facts: &str) -> Value {
 }
 
 /// Fills the caches with a bound volume, and with the facts about each node.
-fn cluster(client: kube::Client, modes: &str, facts: [&str; 2]) -> Context {
+fn context_with_volume(client: kube::Client, modes: &str, facts: [&str; 2]) -> Context {
     let context = context(client);
     let caches = &context.caches;
     let claim = json!({"namespace": "n", "name": "c", "uid": "c"});
@@ -57,17 +57,21 @@ fn cluster(client: kube::Client, modes: &str, facts: [&str; 2]) -> Context {
             })));
         }
         if facts.contains("attach") {
-            caches.attachments.apply(typed(attachment(name, facts)));
+            caches.attachments.apply(typed(attachment_json(name, facts)));
         }
         if !facts.contains("missing") {
-            caches.nodes.apply(typed(node(name, facts)));
+            caches.nodes.apply(typed(node_json(name, facts)));
         }
     }
     context
 }
 
-fn observed(modes: &str, facts: [&str; 2]) -> Volume {
-    observe::volume(&cluster(server([500]).0, modes, facts).caches, NAME, None)
+fn observed_volume(modes: &str, facts: [&str; 2]) -> CsiVolume {
+    observe::observe_volume(
+        &context_with_volume(fake_server([500]).0, modes, facts).caches,
+        NAME,
+        None,
+    )
 }
 
 #[tokio::test]
@@ -94,28 +98,40 @@ async fn an_exclusive_volume_has_one_node_and_the_other_pod_learns_why() {
         (["pod attached used", "pod attached listed"], Some(Detach("a", Unreported)), ""),
     ];
     for (facts, step, part) in cases {
-        let volume = observed("ReadWriteOnce", facts);
-        assert_eq!(plan(&volume, &[]), step.as_slice(), "{facts:?}");
-        let said = obstacle::warning(&volume, volume.users_on("b")[0], at(10)).unwrap_or_default();
-        assert!(said.contains(part) && said.is_empty() == part.is_empty(), "{facts:?}: {said}");
+        let volume = observed_volume("ReadWriteOnce", facts);
+        assert_eq!(plan_attach_steps(&volume, &[]), step.as_slice(), "{facts:?}");
+        let warning =
+            obstacle::attach_warning(&volume, volume.users_on("b")[0], at(10)).unwrap_or_default();
+        assert!(
+            warning.contains(part) && warning.is_empty() == part.is_empty(),
+            "{facts:?}: {warning}"
+        );
     }
     for (modes, nodes) in
         [("ReadWriteMany", 2), ("ReadOnlyMany", 2), ("ReadOnlyMany ReadWriteOnce", 1)]
     {
-        assert_eq!(plan(&observed(modes, ["pod"; 2]), &[]).len(), nodes, "{modes}");
+        assert_eq!(
+            plan_attach_steps(&observed_volume(modes, ["pod"; 2]), &[]).len(),
+            nodes,
+            "{modes}"
+        );
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn only_a_lost_node_is_forced_after_six_minutes() {
-    let (attacher, _) = Attacher::new(&context(server([500]).0));
-    let volume = observed("ReadWriteMany", ["attached listed used down", "attached listed used"]);
+    let (attacher, _) = AttachDetachController::new(&context(fake_server([500]).0));
+    let volume =
+        observed_volume("ReadWriteMany", ["attached listed used down", "attached listed used"]);
     let begun = Instant::now();
-    while let Some(wait) = attacher.count_down(&volume).1 {
+    while let Some(wait) = attacher.advance_detach_countdowns(&volume).1 {
         tokio::time::advance(wait).await;
     }
     assert_eq!(begun.elapsed().as_secs(), 360);
-    assert_eq!(plan(&volume, &attacher.count_down(&volume).0), [Detach("a", Lost)]);
+    assert_eq!(
+        plan_attach_steps(&volume, &attacher.advance_detach_countdowns(&volume).0),
+        [Detach("a", Lost)]
+    );
 }
 
 #[tokio::test]
@@ -124,14 +140,15 @@ async fn a_cache_that_lags_causes_no_write() {
         let service = tower::service_fn(|request: http::Request<kube::client::Body>| {
             assert_eq!(request.method(), "GET");
             let body = match request.uri().path() {
-                "/api/v1/nodes/a" => node("a", "listed used"),
-                _ => json!({"items": [attachment("a", "attached")]}),
+                "/api/v1/nodes/a" => node_json("a", "listed used"),
+                _ => json!({"items": [attachment_json("a", "attached")]}),
             };
             let body = kube::client::Body::from(body.to_string().into_bytes());
             std::future::ready(http::Response::builder().body(body))
         });
-        let context = cluster(kube::Client::new(service, "default"), "ReadWriteOnce", cached);
-        let outcome = Attacher::new(&context).0.pass(&NAME.to_owned()).await;
+        let context =
+            context_with_volume(kube::Client::new(service, "default"), "ReadWriteOnce", cached);
+        let outcome = AttachDetachController::new(&context).0.pass(&NAME.to_owned()).await;
         assert!(
             matches!((&outcome, is_ok), (Ok(_), true) | (Err(Error::Unfinished(_)), false)),
             "{outcome:?}"
@@ -142,12 +159,16 @@ async fn a_cache_that_lags_causes_no_write() {
 #[tokio::test]
 async fn a_creation_that_timed_out_is_repeated_even_without_its_pod() {
     for (code, requests) in [(504, 3), (403, 1)] {
-        let (client, asked) = server([code, 504, 201]);
-        let (attacher, _queue) = Attacher::new(&cluster(client, "ReadWriteOnce", ["", ""]));
-        attacher.attach(&observed("ReadWriteOnce", ["", ""]), "a").await.unwrap_err();
+        let (client, received) = fake_server([code, 504, 201]);
+        let (attacher, _queue) =
+            AttachDetachController::new(&context_with_volume(client, "ReadWriteOnce", ["", ""]));
+        attacher
+            .create_attachment(&observed_volume("ReadWriteOnce", ["", ""]), "a")
+            .await
+            .unwrap_err();
         for fails in [code == 504, false, false] {
             assert_eq!(attacher.pass(&NAME.to_owned()).await.is_err(), fails);
         }
-        assert_eq!(asked.lock().len(), requests);
+        assert_eq!(received.lock().len(), requests);
     }
 }

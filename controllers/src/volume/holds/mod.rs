@@ -23,8 +23,8 @@ use skiff_api::volume::claim_name;
 use tokio::time::{Instant, timeout};
 use tracing::warn;
 
-use self::plan::{Removed, plan};
-use super::attach::used_volumes;
+use self::plan::{RemovedPod, plan_holders};
+use super::attach::volumes_in_use;
 use super::shared::boot_id;
 use super::volume_name;
 use crate::framework::context::Context;
@@ -36,23 +36,23 @@ use crate::framework::queue::Queue;
 use crate::framework::runner::{Controller, Next};
 
 /// Time for nodes that joined after the backup to register again: a heartbeat and its time-out.
-const REGISTRATION: Duration = Duration::from_secs(15);
+const NODE_REGISTRATION_WAIT: Duration = Duration::from_secs(15);
 /// Time for a node to answer.
-const ANSWER: Duration = Duration::from_secs(5);
+const NODE_RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Pause between two questions to a node that holds a volume.
-const PAUSE: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// The same if the node is silent and not ready.
-const LONG_PAUSE: Duration = Duration::from_secs(20);
+const UNREACHABLE_POLL_INTERVAL: Duration = Duration::from_secs(20);
 
 /// The controller. One pass is about all volumes.
-pub(crate) struct VolumeHolds {
+pub(crate) struct VolumeHoldController {
     context: Context,
     start: Instant,
     /// The UIDs of the nodes that have answered, and run no removed pod with claims.
     cleared: Mutex<HashSet<String>>,
 }
 
-impl Controller for VolumeHolds {
+impl Controller for VolumeHoldController {
     type Key = ();
     const NAME: &'static str = "volume-holds";
 
@@ -65,39 +65,44 @@ impl Controller for VolumeHolds {
             self.cleared.lock().clear();
             return Ok(Next::OnChange);
         }
-        if let Some(rest) = REGISTRATION.checked_sub(self.start.elapsed()) {
-            return Ok(Next::After(rest));
+        if let Some(delay) = NODE_REGISTRATION_WAIT.checked_sub(self.start.elapsed()) {
+            return Ok(Next::After(delay));
         }
         let nodes = self.context.caches.nodes.all();
-        let answers = join_all(Vec::from_iter(nodes.iter().map(|node| self.ask(node)))).await;
-        let answers = Vec::from_iter(nodes.into_iter().zip(answers));
+        let responses =
+            join_all(Vec::from_iter(nodes.iter().map(|node| self.fetch_removed_pods(node)))).await;
+        let responses = Vec::from_iter(nodes.into_iter().zip(responses));
 
         let mut holding = HashSet::new();
         let mut outcome = Ok(());
         for volume in &volumes {
-            let holders = plan(volume, &answers);
+            let holders = plan_holders(volume, &responses);
             holding.extend(holders.0.keys().cloned());
-            outcome = self.write(volume, holders).await.and(outcome);
+            outcome = self.write_holders(volume, holders).await.and(outcome);
         }
         if !claims.is_empty() {
             // An unbound claim can get any volume.
-            let holders = plan(&PersistentVolume::default(), &answers).0;
+            let holders = plan_holders(&PersistentVolume::default(), &responses).0;
             for claim in &claims {
-                outcome = self.pass_on(claim, !holders.is_empty()).await.and(outcome);
+                outcome = self.move_hold_to_volume(claim, !holders.is_empty()).await.and(outcome);
             }
             holding.extend(holders.into_keys());
         }
-        let pauses =
-            answers.iter().filter(|(node, _)| holding.contains(meta::name(&node.metadata))).map(
-                |(node, answer)| {
-                    if answer.is_some() || is_ready(node) { PAUSE } else { LONG_PAUSE }
-                },
-            );
-        outcome.map(|()| pauses.min().into())
+        let intervals = responses
+            .iter()
+            .filter(|(node, _)| holding.contains(meta::name(&node.metadata)))
+            .map(|(node, response)| {
+                if response.is_some() || is_ready(node) {
+                    POLL_INTERVAL
+                } else {
+                    UNREACHABLE_POLL_INTERVAL
+                }
+            });
+        outcome.map(|()| intervals.min().into())
     }
 }
 
-impl VolumeHolds {
+impl VolumeHoldController {
     /// The controller and the queue that the caches feed.
     pub(crate) fn new(context: &Context) -> (Arc<Self>, Queue<()>) {
         let queue = Queue::new();
@@ -108,8 +113,9 @@ impl VolumeHolds {
         });
         queue.watches(&context.caches.claims, |_, new| is_marked(new?).then_some(()));
         queue.watches(&context.caches.nodes, |old, new| {
-            let state =
-                |node: Option<&Arc<Node>>| node.filter(|it| is_machine(it)).map(|it| is_ready(it));
+            let state = |node: Option<&Arc<Node>>| {
+                node.filter(|node| is_real_machine(node)).map(|node| is_ready(node))
+            };
             (state(old) != state(new)).then_some(())
         });
         let start = Instant::now();
@@ -118,22 +124,29 @@ impl VolumeHolds {
     }
 
     /// The pods that run on the node although the API has none there; `None` if it is silent.
-    async fn ask(&self, node: &Node) -> Option<Vec<Removed>> {
-        if !is_machine(node) || self.cleared.lock().contains(meta::uid(&node.metadata)) {
+    async fn fetch_removed_pods(&self, node: &Node) -> Option<Vec<RemovedPod>> {
+        if !is_real_machine(node) || self.cleared.lock().contains(meta::uid(&node.metadata)) {
             return Some(Vec::new());
         }
         let name = meta::name(&node.metadata);
-        let mut running = self.list(name, "runningpods/").await?;
-        let known = self.context.caches.pods.indexed(&pods::on_node(name));
-        running.retain(|pod| known.iter().all(|one| one.metadata.uid != pod.metadata.uid));
-        let whole = if running.is_empty() { Vec::new() } else { self.list(name, "pods").await? };
+        let mut running = self.list_pods_on_node(name, "runningpods/").await?;
+        let api_pods = self.context.caches.pods.by_index_term(&pods::node_term(name));
+        running
+            .retain(|pod| api_pods.iter().all(|api_pod| api_pod.metadata.uid != pod.metadata.uid));
+        let full_pods = if running.is_empty() {
+            Vec::new()
+        } else {
+            self.list_pods_on_node(name, "pods").await?
+        };
         let removed = running.iter().map(|pod| {
-            let whole = whole.iter().find(|one| one.metadata.uid == pod.metadata.uid);
-            let volumes = whole.and_then(|whole| self.volumes_of(whole));
-            Removed { name: Key::of(&pod.metadata).to_string(), volumes }
+            let full_pod =
+                full_pods.iter().find(|full_pod| full_pod.metadata.uid == pod.metadata.uid);
+            let volumes = full_pod.and_then(|full_pod| self.bound_volume_names(full_pod));
+            RemovedPod { name: Key::of(&pod.metadata).to_string(), volumes }
         });
         let removed = removed.filter(|pod| !pod.volumes.as_ref().is_some_and(Vec::is_empty));
-        let removed = Vec::from_iter(removed.chain(self.still_mounted(node, &known)));
+        let removed =
+            Vec::from_iter(removed.chain(self.removed_pods_still_mounted(node, &api_pods)));
         if removed.is_empty() {
             self.cleared.lock().insert(meta::uid(&node.metadata).to_owned());
         }
@@ -141,29 +154,34 @@ impl VolumeHolds {
     }
 
     /// The removed pods that have ended, but whose CSI volumes may have unwritten data.
-    fn still_mounted(&self, node: &Node, known: &[Arc<Pod>]) -> Vec<Removed> {
-        let needed = Vec::from_iter(known.iter().flat_map(|pod| pods::claims(pod)));
-        let mounted =
-            used_volumes(node).iter().flat_map(|name| self.context.caches.volumes.indexed(name));
-        let left = mounted.filter(|it| claim_key(it).is_none_or(|key| !needed.contains(&key)));
-        left.filter_map(|volume| {
-            let last = Holders::of(&volume)?.0.remove(meta::name(&node.metadata)).flatten();
-            let name = last.unwrap_or_else(|| "(unknown)".to_owned());
-            Some(Removed { name, volumes: Some(vec![volume.metadata.name.clone()]) })
-        })
-        .collect()
+    fn removed_pods_still_mounted(&self, node: &Node, api_pods: &[Arc<Pod>]) -> Vec<RemovedPod> {
+        let needed = Vec::from_iter(api_pods.iter().flat_map(|pod| pods::claim_keys(pod)));
+        let mounted = volumes_in_use(node)
+            .iter()
+            .flat_map(|name| self.context.caches.volumes.by_index_term(name));
+        let unneeded =
+            mounted.filter(|volume| claim_key(volume).is_none_or(|key| !needed.contains(&key)));
+        unneeded
+            .filter_map(|volume| {
+                let last = Holders::of(&volume)?.0.remove(meta::name(&node.metadata)).flatten();
+                let name = last.unwrap_or_else(|| "(unknown)".to_owned());
+                Some(RemovedPod { name, volumes: Some(vec![volume.metadata.name.clone()]) })
+            })
+            .collect()
     }
 
-    async fn list(&self, node: &str, route: &str) -> Option<Vec<Pod>> {
+    async fn list_pods_on_node(&self, node: &str, route: &str) -> Option<Vec<Pod>> {
         let request = Request::get(format!("/api/v1/nodes/{node}/proxy/{route}"));
-        let answer = self.context.client.request_text(request.body(Vec::new()).ok()?);
-        let list: Value = serde_json::from_str(&timeout(ANSWER, answer).await.ok()?.ok()?).ok()?;
+        let response = self.context.client.request_text(request.body(Vec::new()).ok()?);
+        let list: Value =
+            serde_json::from_str(&timeout(NODE_RESPONSE_TIMEOUT, response).await.ok()?.ok()?)
+                .ok()?;
         let items = skiff_api::untyped::items(list.get("items")?);
         items.iter().map(|pod| skiff_codec::decode(pod).ok()).collect()
     }
 
     /// See [`Removed::volumes`].
-    fn volumes_of(&self, pod: &Pod) -> Option<Vec<Option<String>>> {
+    fn bound_volume_names(&self, pod: &Pod) -> Option<Vec<Option<String>>> {
         let spec = pod.spec.as_ref().filter(|spec| !spec.containers.is_empty())?;
         let namespace = meta::namespace(&pod.metadata);
         let name = meta::name(&pod.metadata);
@@ -175,7 +193,7 @@ impl VolumeHolds {
             spec.volumes
                 .iter()
                 .flatten()
-                .filter_map(|it| claim_name(name, it))
+                .filter_map(|volume| claim_name(name, volume))
                 .map(bound)
                 .collect(),
         )
@@ -183,24 +201,32 @@ impl VolumeHolds {
 
     /// Moves the mark of a claim that was unbound in the backup to the volume that it gets. That
     /// can have the same files as the one that it got after the backup.
-    async fn pass_on(&self, claim: &PersistentVolumeClaim, is_held: bool) -> Result<(), Error> {
+    async fn move_hold_to_volume(
+        &self,
+        claim: &PersistentVolumeClaim,
+        is_held: bool,
+    ) -> Result<(), Error> {
         if is_held {
             let key = Key::new("", volume_name(claim).unwrap_or_default());
             let Some(volume) = self.context.caches.volumes.get(&key) else { return Ok(()) };
             if needs_hold(&volume) && Holders::of(&volume).is_none() {
-                self.context.patch(&*volume, mark(Some("")), false).await?;
+                self.context.patch(&*volume, held_by_patch(Some("")), false).await?;
             }
         }
-        self.context.patch(claim, mark(None), false).await.map(drop)
+        self.context.patch(claim, held_by_patch(None), false).await.map(drop)
     }
 
-    async fn write(&self, volume: &PersistentVolume, holders: Holders) -> Result<(), Error> {
+    async fn write_holders(
+        &self,
+        volume: &PersistentVolume,
+        holders: Holders,
+    ) -> Result<(), Error> {
         let holders = Some(holders).filter(|holders| !holders.0.is_empty());
         if Holders::of(volume) == holders {
             return Ok(());
         }
         let text = holders.as_ref().map(Holders::to_string);
-        self.context.patch(volume, mark(text.as_deref()), false).await?;
+        self.context.patch(volume, held_by_patch(text.as_deref()), false).await?;
         if let Some(holders) = holders {
             warn!("{}", holders.explain(meta::name(&volume.metadata)));
         }
@@ -208,10 +234,10 @@ impl VolumeHolds {
     }
 }
 
-fn mark(value: Option<&str>) -> Value {
+fn held_by_patch(value: Option<&str>) -> Value {
     json!({"metadata": {"annotations": {HELD_BY: value}}})
 }
 
-fn is_machine(node: &Node) -> bool {
+fn is_real_machine(node: &Node) -> bool {
     !is_hollow(node) && boot_id(node).is_some()
 }

@@ -12,30 +12,31 @@ use crate::framework::meta;
 use crate::volume::shared::is_same_disk;
 
 /// A running pod that the restore has removed.
-pub(super) struct Removed {
+pub(super) struct RemovedPod {
     pub(super) name: String,
     /// The volume of each of its claims, where the API has one. `None` if its node lacks the spec.
     pub(super) volumes: Option<Vec<Option<String>>>,
 }
 
 /// A node with its removed pods; `None` if it is silent.
-pub(super) type Answer = (Arc<Node>, Option<Vec<Removed>>);
+pub(super) type NodeResponse = (Arc<Node>, Option<Vec<RemovedPod>>);
 
 /// A volume without a name stands for any.
-pub(super) fn plan(volume: &PersistentVolume, answers: &[Answer]) -> Holders {
-    let home = answers.iter().map(|answer| &answer.0).find(|node| is_home(volume, node));
+pub(super) fn plan_holders(volume: &PersistentVolume, responses: &[NodeResponse]) -> Holders {
+    let home = responses.iter().map(|response| &response.0).find(|node| is_home(volume, node));
     let before = Holders::of(volume).unwrap_or_default().0;
     // The home of a shared volume ends its export to a lost machine, after its second silence.
     let is_cut_off = |node: &Node| {
         is_shared(volume)
             && !is_ready(node)
-            && !home.is_some_and(|it| is_same_disk(it, node))
+            && !home.is_some_and(|home| is_same_disk(home, node))
             && !before.is_empty()
             && before.get(meta::name(&node.metadata)).is_none_or(Option::is_none)
     };
     let mut holders = Holders::default();
-    for (node, removed) in answers.iter().filter(|(node, _)| reaches(node, volume)) {
-        let user = removed.iter().flatten().find(|pod| may_use(pod, volume));
+    for (node, removed) in responses.iter().filter(|(node, _)| node_can_reach_volume(node, volume))
+    {
+        let user = removed.iter().flatten().find(|pod| pod_may_use_volume(pod, volume));
         if user.is_some() || removed.is_none() && !is_cut_off(node) {
             let name = meta::name(&node.metadata).to_owned();
             holders.0.insert(name, user.map(|pod| pod.name.clone()));
@@ -44,15 +45,17 @@ pub(super) fn plan(volume: &PersistentVolume, answers: &[Answer]) -> Holders {
     holders
 }
 
-fn reaches(node: &Node, volume: &PersistentVolume) -> bool {
+fn node_can_reach_volume(node: &Node, volume: &PersistentVolume) -> bool {
     let view = NodeView { name: meta::name(&node.metadata), labels: meta::labels(&node.metadata) };
-    let required = volume.spec.as_ref().and_then(|it| it.node_affinity.as_ref()?.required.as_ref());
+    let required =
+        volume.spec.as_ref().and_then(|spec| spec.node_affinity.as_ref()?.required.as_ref());
     required.is_none_or(|required| view.matches(required))
 }
 
-fn may_use(pod: &Removed, volume: &PersistentVolume) -> bool {
+fn pod_may_use_volume(pod: &RemovedPod, volume: &PersistentVolume) -> bool {
     let Some(used) = &pod.volumes else { return true };
-    let is_this = |name: &String| volume.metadata.name.as_ref().is_none_or(|own| own == name);
+    let is_this =
+        |name: &String| volume.metadata.name.as_ref().is_none_or(|volume_name| volume_name == name);
     // A claim that is newer than the backup may have taken over any volume.
     used.iter().any(|name| name.as_ref().is_none_or(is_this))
 }
@@ -82,7 +85,7 @@ mod tests {
         let nas = plain(json!({}));
         let term = json!({"matchExpressions": [{"key": "zone", "operator": "Exists"}]});
         let zoned = plain(json!({"nodeAffinity": {"required": {"nodeSelectorTerms": [term]}}}));
-        let pod = |volumes| Some(vec![Removed { name: "ns/p".into(), volumes }]);
+        let pod = |volumes| Some(vec![RemovedPod { name: "ns/p".into(), volumes }]);
         let with = |name: Option<&str>| pod(Some(vec![name.map(str::to_owned)]));
         for (case, volume, ready, answer, expected) in [
             ("no pod", &nas, "True", Some(vec![]), ""),
@@ -100,7 +103,7 @@ mod tests {
         ] {
             let status = json!({"conditions": [{"type": "Ready", "status": ready}]});
             let node = Arc::new(typed(json!({"metadata": {"name": "a"}, "status": status})));
-            assert_eq!(plan(volume, &[(node, answer)]).to_string(), expected, "{case}");
+            assert_eq!(plan_holders(volume, &[(node, answer)]).to_string(), expected, "{case}");
         }
     }
 }

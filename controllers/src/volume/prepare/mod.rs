@@ -22,12 +22,12 @@ use skiff_api::volume::{
 };
 use skiff_api::volume_transfer::{Report, TRANSFER, Transfer, blocked, url};
 
-use super::local::Local;
-use super::{bound, claim_uid};
+use super::local::LocalProvisioner;
+use super::{bound, bound_claim_uid};
 use crate::framework::context::Context;
-use crate::framework::error::{Doing, Error, chain, is_not_found, unless_absent};
+use crate::framework::error::{Doing, Error, chain, ignore_missing_object, is_not_found};
 use crate::framework::events::Severity::{self, Normal, Warning};
-use crate::framework::indexes::{by_claim, claim_key};
+use crate::framework::indexes::{claim_key, claim_ref_term};
 use crate::framework::meta::{self, Key};
 use crate::framework::pods;
 use crate::framework::queue::Queue;
@@ -52,71 +52,78 @@ impl VolumePreparer {
         queue.watches(&caches.volumes, |_, new| new.and_then(|volume| claim_key(volume)));
         queue.watches(&caches.pods, |old, new| {
             let [before, after] = [old, new].map(|pod| pod?.status.as_ref()?.phase.as_deref());
-            old.filter(|_| before != after).map_or_else(Vec::new, |pod| pods::claims(pod).collect())
+            old.filter(|_| before != after)
+                .map_or_else(Vec::new, |pod| pods::claim_keys(pod).collect())
         });
         (Arc::new(Self { context: context.clone() }), queue)
     }
 
     /// Gives a new volume its space and content. If its node or its source is gone, deletes
     /// it: the provisioner then starts again, or tells why it cannot.
-    async fn finish(
+    async fn finish_new_volume(
         &self,
         claim: &PersistentVolumeClaim,
         cached: &PersistentVolume,
     ) -> Result<(), Error> {
         let name = meta::name(&cached.metadata);
         // The cache may still show a volume as unfinished that a pod writes to.
-        let Some(volume) = self.live(name).await?.filter(plan::is_unfinished) else {
+        let Some(volume) = self.fetch_volume(name).await?.filter(plan::is_unfinished) else {
             return Ok(());
         };
         let has_node = self.context.caches.nodes.all().iter().any(|node| is_home(&volume, node));
         let is_possible = match plan::source_volume(&volume) {
             _ if !has_node || meta::is_deleting(&volume.metadata) => false,
-            Some(source) => self.copy(claim, &source, &volume).await?,
-            None => self.reserve(&volume).await.map(|()| true)?,
+            Some(source) => self.copy_from_source(claim, &source, &volume).await?,
+            None => self.reserve_space(&volume).await.map(|()| true)?,
         };
         if !is_possible {
-            return Local::new(&self.context).delete(&volume).await;
+            return LocalProvisioner::new(&self.context).delete_volume(&volume).await;
         }
         // A restore may have marked the volume, and has yet to fill it.
-        let other = meta::annotation(&volume.metadata, TRANSFER);
-        let other = other.filter(|_| plan::source_volume(&volume).is_none());
-        let notes = json!({TRANSFER: other, SIZE_ENFORCED: size_limit(&volume).map(|_| "true")});
+        let transfer = meta::annotation(&volume.metadata, TRANSFER);
+        let restore_transfer = transfer.filter(|_| plan::source_volume(&volume).is_none());
+        let annotations =
+            json!({TRANSFER: restore_transfer, SIZE_ENFORCED: size_limit(&volume).map(|_| "true")});
         // The binder may have written the volume meanwhile, which is no reason to copy again.
-        let same = |now: &PersistentVolume| now.metadata.annotations == volume.metadata.annotations;
-        let Some(now) = self.live(name).await?.filter(same) else { return Ok(()) };
-        self.context.patch(&now, json!({"metadata": {"annotations": notes}}), false).await?;
+        let has_same_annotations =
+            |latest: &PersistentVolume| latest.metadata.annotations == volume.metadata.annotations;
+        let Some(latest) = self.fetch_volume(name).await?.filter(has_same_annotations) else {
+            return Ok(());
+        };
+        self.context
+            .patch(&latest, json!({"metadata": {"annotations": annotations}}), false)
+            .await?;
         let message = format!("Successfully provisioned volume {name}");
         self.record_event(claim, Normal, "ProvisioningSucceeded", message);
         Ok(())
     }
 
     /// Fills the volume from the volume `source`. False if that is gone or released.
-    async fn copy(
+    async fn copy_from_source(
         &self,
         claim: &PersistentVolumeClaim,
         source: &str,
         volume: &PersistentVolume,
     ) -> Result<bool, Error> {
-        let before = self.live(source).await?.filter(|source| !bound::is_released(source));
+        let before = self.fetch_volume(source).await?.filter(|source| !bound::is_released(source));
         let Some(before) = before else { return Ok(false) };
         if let Some(why) = blocked(&before) {
             return Err(Error::Unfinished(why));
         }
         self.record_event(claim, Normal, "Provisioning", format!("Copying volume {source}"));
-        if let Some(answer) = self.ask(volume, "/fetch").await? {
+        if let Some(response) = self.request_from_home_node(volume, "/fetch").await? {
             let failed = |why| Error::Unfinished(format!("cannot copy volume {source}: {why}"));
-            Report::outcome(&answer).map_err(failed)?;
+            Report::outcome(&response).map_err(failed)?;
         }
         // A deletion, a move and an import each change the object before they touch a file.
-        if self.live(source).await? != Some(before) {
+        if self.fetch_volume(source).await? != Some(before) {
             return Err(Error::Unfinished(format!("volume {source} changed during the copy")));
         }
         Ok(true)
     }
 
     /// Expands the file system, if any, then the volume, then the claim.
-    async fn expand(
+    async fn expand_volume(
         &self,
         claim: &PersistentVolumeClaim,
         volume: &PersistentVolume,
@@ -128,7 +135,7 @@ impl VolumePreparer {
         let capacity = Some([("storage".to_owned(), Amount(size.to_string()))].into());
         let mut grown = volume.clone();
         grown.spec.get_or_insert_default().capacity.clone_from(&capacity);
-        let pending = match self.reserve(&grown).await {
+        let pending = match self.reserve_space(&grown).await {
             Err(Error::Api { source: kube::Error::Api(status), .. }) if status.code == 409 => {
                 Some(status.message.clone())
             }
@@ -138,8 +145,8 @@ impl VolumePreparer {
             self.context.patch(volume, json!({"spec": {"capacity": capacity}}), false).await?;
         }
         let conditions = claim.status.iter().flat_map(|status| status.conditions.iter().flatten());
-        let (known, others): (Vec<_>, Vec<_>) =
-            conditions.partition(|one| one.type_ == RESIZE_PENDING);
+        let (resize_conditions, others): (Vec<_>, Vec<_>) =
+            conditions.partition(|condition| condition.type_ == RESIZE_PENDING);
         let Some(why) = pending else {
             let others = (!others.is_empty()).then_some(others);
             let status = json!({"status": {"capacity": capacity, "conditions": others}});
@@ -152,27 +159,34 @@ impl VolumePreparer {
             );
             return Ok(Next::OnChange);
         };
-        if known.is_empty() {
+        if resize_conditions.is_empty() {
             let message = format!("Stop all pods of the claim once to finish the expansion: {why}");
-            let own = json!({
+            let resize_condition = json!({
                 "type": RESIZE_PENDING, "status": "True", "message": message,
                 "lastTransitionTime": meta::time(meta::now()),
             });
-            let all: Vec<_> = others.iter().map(|one| json!(one)).chain([own]).collect();
-            self.context.patch(claim, json!({"status": {"conditions": all}}), true).await?;
+            let all_conditions: Vec<_> =
+                others.iter().map(|condition| json!(condition)).chain([resize_condition]).collect();
+            self.context
+                .patch(claim, json!({"status": {"conditions": all_conditions}}), true)
+                .await?;
             self.record_event(claim, Normal, "FileSystemResizeRequired", message);
         }
         Ok(Next::After(RESIZE_RETRY))
     }
 
     /// Has the node create or expand the file system of a volume that has a limit.
-    async fn reserve(&self, volume: &PersistentVolume) -> Result<(), Error> {
+    async fn reserve_space(&self, volume: &PersistentVolume) -> Result<(), Error> {
         let Some(bytes) = size_limit(volume) else { return Ok(()) };
-        self.ask(volume, &format!("/size/{bytes}")).await.map(drop)
+        self.request_from_home_node(volume, &format!("/size/{bytes}")).await.map(drop)
     }
 
     /// The answer of the volume's node to an action. `None` for a hollow node, which has no files.
-    async fn ask(&self, volume: &PersistentVolume, action: &str) -> Result<Option<String>, Error> {
+    async fn request_from_home_node(
+        &self,
+        volume: &PersistentVolume,
+        action: &str,
+    ) -> Result<Option<String>, Error> {
         let name = meta::name(&volume.metadata);
         let nodes = self.context.caches.nodes.all();
         let Some(node) = nodes.iter().find(|node| is_home(volume, node) && is_ready(node)) else {
@@ -191,13 +205,15 @@ impl VolumePreparer {
             Err(error) if is_not_found(&error) => Err(Error::Unfinished(format!(
                 "node {node} cannot limit or clone volumes; upgrade its agent"
             ))),
-            answer => answer.map(Some).doing(|| format!("prepare volume {name} on node {node}")),
+            response => {
+                response.map(Some).doing(|| format!("prepare volume {name} on node {node}"))
+            }
         }
     }
 
-    async fn live(&self, name: &str) -> Result<Option<PersistentVolume>, Error> {
+    async fn fetch_volume(&self, name: &str) -> Result<Option<PersistentVolume>, Error> {
         let api = self.context.api::<PersistentVolume>();
-        unless_absent(name, api.get(name).await).doing(|| format!("get volume {name}"))
+        ignore_missing_object(name, api.get(name).await).doing(|| format!("get volume {name}"))
     }
 
     fn record_event(
@@ -207,7 +223,7 @@ impl VolumePreparer {
         reason: &'static str,
         message: String,
     ) {
-        self.context.record(LOCAL_PROVISIONER, claim, severity, reason, message);
+        self.context.record_event(LOCAL_PROVISIONER, claim, severity, reason, message);
     }
 }
 
@@ -218,15 +234,20 @@ impl Controller for VolumePreparer {
     async fn pass(&self, key: &Key) -> Result<Next, Error> {
         let caches = &self.context.caches;
         let Some(claim) = caches.claims.get(key) else { return Ok(Next::OnChange) };
-        let volume = caches.volumes.indexed(&by_claim(key)).into_iter().find(|volume| {
-            let maker = meta::annotation(&volume.metadata, PROVISIONED_BY);
-            maker.is_some_and(is_built_in) && claim_uid(volume) == claim.metadata.uid.as_deref()
-        });
+        let volume =
+            caches.volumes.by_index_term(&claim_ref_term(key)).into_iter().find(|volume| {
+                let provisioner = meta::annotation(&volume.metadata, PROVISIONED_BY);
+                provisioner.is_some_and(is_built_in)
+                    && bound_claim_uid(volume) == claim.metadata.uid.as_deref()
+            });
         let Some(volume) = volume else { return Ok(Next::OnChange) };
         let (reason, done) = if plan::is_unfinished(&volume) {
-            ("ProvisioningFailed", self.finish(&claim, &volume).await.map(|()| Next::OnChange))
-        } else if let Some(size) = plan::expansion(&claim, &volume) {
-            ("VolumeResizeFailed", self.expand(&claim, &volume, size).await)
+            (
+                "ProvisioningFailed",
+                self.finish_new_volume(&claim, &volume).await.map(|()| Next::OnChange),
+            )
+        } else if let Some(size) = plan::plan_expansion(&claim, &volume) {
+            ("VolumeResizeFailed", self.expand_volume(&claim, &volume, size).await)
         } else {
             return Ok(Next::OnChange);
         };

@@ -11,7 +11,7 @@ use skiff_api::volume_transfer::{TRANSFER, Transfer};
 
 use crate::framework::error::Error;
 use crate::framework::meta::{self, Key};
-use crate::volume::{claim_phase, claim_uid};
+use crate::volume::{bound_claim_uid, claim_phase};
 
 /// Parameter of a class that makes the size of its volumes a limit.
 const ENFORCE_SIZE: &str = "enforceSize";
@@ -42,14 +42,19 @@ pub(in crate::volume) fn is_unfinished(volume: &PersistentVolume) -> bool {
 
 /// Notes in a new volume the work that class and claim ask of its node. `source` is the
 /// claim's [`source_claim`] with its volume, if both exist.
-pub(in crate::volume) fn annotate(
+pub(in crate::volume) fn annotate_pending_work(
     volume: &mut PersistentVolume,
     claim: &PersistentVolumeClaim,
     class: &StorageClass,
     source: Option<(&PersistentVolumeClaim, &PersistentVolume)>,
 ) -> Result<(), Error> {
     let mut work = BTreeMap::new();
-    match class.parameters.as_ref().and_then(|all| all.get(ENFORCE_SIZE)).map(String::as_str) {
+    match class
+        .parameters
+        .as_ref()
+        .and_then(|parameters| parameters.get(ENFORCE_SIZE))
+        .map(String::as_str)
+    {
         None | Some("false") => {}
         Some("true") => work.extend([(SIZE_ENFORCED.to_owned(), PENDING.to_owned())]),
         Some(other) => {
@@ -59,7 +64,7 @@ pub(in crate::volume) fn annotate(
         }
     }
     if let Some(key) = source_claim(claim) {
-        let source = check_source(claim, source);
+        let source = check_clone_source(claim, source);
         let source =
             source.map_err(|why| Error::Unfinished(format!("cannot clone claim {key}: {why}")))?;
         work.insert(TRANSFER.to_owned(), Transfer::Clone { source }.to_string());
@@ -74,7 +79,7 @@ pub(in crate::volume) fn annotate(
 }
 
 /// The warning for a local class with unknown parameters. Such a class still provisions.
-pub(in crate::volume) fn ignored_parameters(class: &StorageClass) -> Option<String> {
+pub(in crate::volume) fn unknown_parameters_warning(class: &StorageClass) -> Option<String> {
     let keys = class.parameters.as_ref()?.keys();
     let unknown: Vec<&String> = keys.filter(|key| key.as_str() != ENFORCE_SIZE).collect();
     (!unknown.is_empty()).then(|| {
@@ -88,7 +93,7 @@ pub(in crate::volume) fn ignored_parameters(class: &StorageClass) -> Option<Stri
 
 /// The reason why a claim cannot be cloned.
 #[derive(Debug, thiserror::Error)]
-enum SourceError {
+enum CloneSourceError {
     #[error("it is missing or not bound; create it, and start a pod that uses it")]
     Unbound,
     #[error("it is being deleted; name another source")]
@@ -100,46 +105,49 @@ enum SourceError {
 }
 
 /// The name of the volume to copy.
-fn check_source(
+fn check_clone_source(
     claim: &PersistentVolumeClaim,
     source: Option<(&PersistentVolumeClaim, &PersistentVolume)>,
-) -> Result<String, SourceError> {
+) -> Result<String, CloneSourceError> {
     // Anybody can name another's volume in a claim, so the volume has to name the claim too.
     let bound = source.filter(|(source, volume)| {
-        claim_phase(source) == Some("Bound") && claim_uid(volume) == source.metadata.uid.as_deref()
+        claim_phase(source) == Some("Bound")
+            && bound_claim_uid(volume) == source.metadata.uid.as_deref()
     });
-    let (source, volume) = bound.ok_or(SourceError::Unbound)?;
+    let (source, volume) = bound.ok_or(CloneSourceError::Unbound)?;
     if meta::is_deleting(&source.metadata) {
-        Err(SourceError::Deleting)
+        Err(CloneSourceError::Deleting)
     } else if home(volume).is_none() {
-        Err(SourceError::Foreign)
-    } else if requested(claim) < capacity(volume) {
-        Err(SourceError::Larger(capacity(volume)))
+        Err(CloneSourceError::Foreign)
+    } else if requested_storage(claim) < volume_capacity(volume) {
+        Err(CloneSourceError::Larger(volume_capacity(volume)))
     } else {
         Ok(meta::name(&volume.metadata).to_owned())
     }
 }
 
 /// The size that the volume of a bound claim has to grow to.
-pub(super) fn expansion(
+pub(super) fn plan_expansion(
     claim: &PersistentVolumeClaim,
     volume: &PersistentVolume,
 ) -> Option<Quantity> {
-    let observed = storage(claim.status.as_ref()?.capacity.as_ref());
-    let desired = requested(claim).max(capacity(volume));
+    let observed = storage_quantity(claim.status.as_ref()?.capacity.as_ref());
+    let desired = requested_storage(claim).max(volume_capacity(volume));
     let is_bound = claim_phase(claim) == Some("Bound")
         && crate::volume::volume_name(claim) == volume.metadata.name.as_deref();
     (is_bound && observed < desired).then_some(desired)
 }
 
-fn requested(claim: &PersistentVolumeClaim) -> Quantity {
-    storage(claim.spec.as_ref().and_then(|spec| spec.resources.as_ref()?.requests.as_ref()))
+fn requested_storage(claim: &PersistentVolumeClaim) -> Quantity {
+    storage_quantity(
+        claim.spec.as_ref().and_then(|spec| spec.resources.as_ref()?.requests.as_ref()),
+    )
 }
 
-fn capacity(volume: &PersistentVolume) -> Quantity {
-    storage(volume.spec.as_ref().and_then(|spec| spec.capacity.as_ref()))
+fn volume_capacity(volume: &PersistentVolume) -> Quantity {
+    storage_quantity(volume.spec.as_ref().and_then(|spec| spec.capacity.as_ref()))
 }
 
-fn storage(list: Option<&BTreeMap<String, Amount>>) -> Quantity {
+fn storage_quantity(list: Option<&BTreeMap<String, Amount>>) -> Quantity {
     list.and_then(|list| list.get("storage")?.0.parse().ok()).unwrap_or_default()
 }

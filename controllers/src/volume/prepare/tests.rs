@@ -12,7 +12,7 @@ fn patched<T: DeserializeOwned>(mut object: Value, patch: &Value) -> T {
     typed(object)
 }
 
-fn claim(patch: &Value) -> PersistentVolumeClaim {
+fn patched_claim(patch: &Value) -> PersistentVolumeClaim {
     let claim = json!({
         "metadata": {"name": "c", "namespace": "a", "uid": "u"},
         "spec": {"volumeName": "v", "resources": {"requests": {"storage": "2Gi"}}},
@@ -21,7 +21,7 @@ fn claim(patch: &Value) -> PersistentVolumeClaim {
     patched(claim, patch)
 }
 
-fn volume(patch: &Value) -> PersistentVolume {
+fn patched_volume(patch: &Value) -> PersistentVolume {
     let host = json!({"key": "kubernetes.io/hostname", "operator": "In", "values": ["n"]});
     let volume = json!({
         "metadata": {"name": "v", "annotations": {PROVISIONED_BY: LOCAL_PROVISIONER}},
@@ -42,19 +42,23 @@ fn only_the_known_parameter_sets_a_limit() {
         (json!({"enforceSize": "true"}), Some(Some(1 << 30))),
         (json!({"enforceSize": ""}), None),
     ] {
-        let mut new = volume(&json!({}));
+        let mut new = patched_volume(&json!({}));
         let class = typed(json!({"parameters": parameters}));
-        let done = plan::annotate(&mut new, &claim(&json!({})), &class, None);
+        let done = plan::annotate_pending_work(&mut new, &patched_claim(&json!({})), &class, None);
         assert_eq!(done.ok().map(|()| size_limit(&new)), expected, "{parameters}");
         assert_eq!(plan::is_unfinished(&new), size_limit(&new).is_some());
-        assert_eq!(plan::ignored_parameters(&class).is_some(), parameters.get("type").is_some());
+        assert_eq!(
+            plan::unknown_parameters_warning(&class).is_some(),
+            parameters.get("type").is_some()
+        );
     }
 }
 
 #[test]
 fn a_clone_needs_a_bound_source_that_fits() {
-    let clone =
-        claim(&json!({"spec": {"dataSource": {"kind": "PersistentVolumeClaim", "name": "c"}}}));
+    let clone = patched_claim(
+        &json!({"spec": {"dataSource": {"kind": "PersistentVolumeClaim", "name": "c"}}}),
+    );
     let deleted = json!({"metadata": {"deletionTimestamp": meta::time(testing::at(1))}});
     for (of_claim, of_volume, expected) in [
         (json!({}), json!({}), "is being cloned from v"),
@@ -64,11 +68,11 @@ fn a_clone_needs_a_bound_source_that_fits() {
         (json!({}), json!({"metadata": {"annotations": null}}), "did not provision"),
         (json!({}), json!({"spec": {"capacity": {"storage": "3Gi"}}}), "at least 3Gi"),
     ] {
-        let mut new = volume(&json!({}));
-        let source = (&claim(&of_claim), &volume(&of_volume));
-        let done = plan::annotate(&mut new, &clone, &Default::default(), Some(source));
-        let said = done.err().map(|why| why.to_string()).or_else(|| blocked(&new)).unwrap();
-        assert!(said.contains(expected), "{said}");
+        let mut new = patched_volume(&json!({}));
+        let source = (&patched_claim(&of_claim), &patched_volume(&of_volume));
+        let done = plan::annotate_pending_work(&mut new, &clone, &Default::default(), Some(source));
+        let message = done.err().map(|why| why.to_string()).or_else(|| blocked(&new)).unwrap();
+        assert!(message.contains(expected), "{message}");
     }
 }
 
@@ -80,7 +84,7 @@ async fn a_claim_shows_its_new_size_only_after_the_node_has_it() {
         (Some("true"), 409, (3, None, Some(RESIZE_PENDING))),
         (Some("true"), 500, (1, None, None)),
     ] {
-        let (client, asked) = testing::server([code, 200]);
+        let (client, requests) = testing::fake_server([code, 200]);
         let context = testing::context(client);
         let (preparer, _queue) = VolumePreparer::new(&context);
         let ready = json!({"conditions": [{"type": "Ready", "status": "True"}]});
@@ -88,14 +92,18 @@ async fn a_claim_shows_its_new_size_only_after_the_node_has_it() {
             .caches
             .nodes
             .apply(typed::<Node>(json!({"metadata": {"name": "n"}, "status": ready})));
-        context.caches.claims.apply(claim(&json!({})));
+        context.caches.claims.apply(patched_claim(&json!({})));
         let patch = json!({"metadata": {"annotations": {SIZE_ENFORCED: limit}}});
-        context.caches.volumes.apply(volume(&patch));
+        context.caches.volumes.apply(patched_volume(&patch));
         assert_eq!(preparer.pass(&Key::new("a", "c")).await.is_err(), code == 500);
-        let asked = asked.lock();
-        let status = &asked.last().unwrap().1["status"];
+        let requests = requests.lock();
+        let status = &requests.last().unwrap().1["status"];
         let size = &status["capacity"]["storage"];
         let condition = &status["conditions"][0]["type"];
-        assert_eq!((asked.len(), size.as_str(), condition.as_str()), expected, "{limit:?} {code}");
+        assert_eq!(
+            (requests.len(), size.as_str(), condition.as_str()),
+            expected,
+            "{limit:?} {code}"
+        );
     }
 }

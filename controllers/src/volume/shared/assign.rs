@@ -34,11 +34,13 @@ use skiff_api::volume_transfer::Transfer;
 use tracing::warn;
 
 use super::AgentError;
-use super::plan::{Answer, Answers, InUse, address, boot_id, plan};
+use super::plan::{
+    AgentResponse, AgentResponses, VolumeWithNodes, boot_id, plan_assignment, primary_address,
+};
 use crate::framework::context::Context;
 use crate::framework::error::Error;
 use crate::framework::events::Severity::Warning;
-use crate::framework::indexes::{by_claim, claim_key};
+use crate::framework::indexes::{claim_key, claim_ref_term};
 use crate::framework::meta::{self, Key};
 use crate::framework::pods;
 use crate::framework::queue::Queue;
@@ -46,13 +48,13 @@ use crate::framework::runner::{Controller, Next};
 use crate::volume::{local, volume_name};
 
 /// Pause after a failure. No event tells that somebody has installed the NFS server.
-const RETRY: Duration = Duration::from_secs(10);
+const RETRY_DELAY: Duration = Duration::from_secs(10);
 /// Time for an unmount that no change of the pod will confirm.
-const UNMOUNT: Duration = Duration::from_secs(10);
+const UNMOUNT_GRACE_PERIOD: Duration = Duration::from_secs(10);
 
 /// A claim of a pod that has just ended by itself, or was deleted by force.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub(crate) struct Leaving {
+pub(crate) struct PendingUnmount {
     claim: Key,
     node: String,
     pod_uid: Option<String>,
@@ -60,148 +62,178 @@ pub(crate) struct Leaving {
 
 /// Subject of a pass.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub(crate) enum Task {
+pub(crate) enum SharedVolumeTask {
     /// The servers may have changed, which concerns every node.
     All,
     /// The pods of a claim have changed.
     Claim(Key),
     Node(String),
     /// The time for an unmount is over.
-    Left(Leaving),
+    UnmountGraceExpired(PendingUnmount),
 }
 
 /// The shared volume controller.
-pub(crate) struct SharedVolumes {
+pub(crate) struct SharedVolumeController {
     context: Context,
     /// The value for [`SENDER`].
     id: String,
-    queue: Queue<Task>,
-    answers: Mutex<Answers>,
-    leaving: Arc<Mutex<HashSet<Leaving>>>,
+    queue: Queue<SharedVolumeTask>,
+    responses: Mutex<AgentResponses>,
+    pending_unmounts: Arc<Mutex<HashSet<PendingUnmount>>>,
 }
 
 /// The claims that a pod needs on its node. The agent reports the end of a deleted pod, then
 /// unmounts, and then ends the grace period.
-fn claims_of(pod: &Pod) -> Vec<Key> {
+fn claims_needed_by(pod: &Pod) -> Vec<Key> {
     let is_needed = !pods::is_terminal(pod) || pod.metadata.deletion_grace_period_seconds > Some(0);
-    pods::claims(pod).filter(|_| is_needed).collect()
+    pods::claim_keys(pod).filter(|_| is_needed).collect()
 }
 
 /// The claims that may still be mounted although this change ends a pod's need for them.
-fn plan_leaving(old: Option<&Arc<Pod>>, new: Option<&Arc<Pod>>) -> Vec<Leaving> {
-    let is_over = new.is_none_or(|pod| claims_of(pod).is_empty());
+fn plan_unmounts_after_pod_change(
+    old: Option<&Arc<Pod>>,
+    new: Option<&Arc<Pod>>,
+) -> Vec<PendingUnmount> {
+    let is_over = new.is_none_or(|pod| claims_needed_by(pod).is_empty());
     let Some(pod) = old.filter(|pod| is_over && !pods::is_terminal(pod)) else { return Vec::new() };
     let node = pods::node_name(pod);
     let uid = &pod.metadata.uid;
-    let leaving = |claim| Leaving { claim, node: node.to_owned(), pod_uid: uid.clone() };
-    pods::claims(pod).map(leaving).collect()
+    let pending_unmount =
+        |claim| PendingUnmount { claim, node: node.to_owned(), pod_uid: uid.clone() };
+    pods::claim_keys(pod).map(pending_unmount).collect()
 }
 
 /// The claims that may still be mounted although the pods that a restore removed have ended.
-fn plan_released(old: &PersistentVolume, new: &PersistentVolume) -> Vec<Leaving> {
+fn plan_unmounts_after_hold_release(
+    old: &PersistentVolume,
+    new: &PersistentVolume,
+) -> Vec<PendingUnmount> {
     let [before, now] = [old, new].map(|volume| Holders::of(volume).unwrap_or_default().0);
     let ended = before.into_iter().filter(|(node, pod)| pod.is_some() && !now.contains_key(node));
     ended
-        .filter_map(|(node, _)| Some(Leaving { claim: claim_key(new)?, node, pod_uid: None }))
+        .filter_map(|(node, _)| {
+            Some(PendingUnmount { claim: claim_key(new)?, node, pod_uid: None })
+        })
         .collect()
 }
 
 /// The facts of a node that assignments depend on.
-fn facts(node: &Arc<Node>) -> (bool, Option<IpAddr>, Option<&str>) {
-    (is_ready(node), address(node), boot_id(node))
+fn node_assignment_inputs(node: &Arc<Node>) -> (bool, Option<IpAddr>, Option<&str>) {
+    (is_ready(node), primary_address(node), boot_id(node))
 }
 
-impl SharedVolumes {
+impl SharedVolumeController {
     /// The controller and the queue that the caches feed.
-    pub(crate) fn new(context: &Context) -> (Arc<Self>, Queue<Task>) {
+    pub(crate) fn new(context: &Context) -> (Arc<Self>, Queue<SharedVolumeTask>) {
         let queue = Queue::new();
         let caches = &context.caches;
-        let leaving: Arc<Mutex<HashSet<Leaving>>> = Arc::default();
-        let noted = leaving.clone();
+        let pending_unmounts: Arc<Mutex<HashSet<PendingUnmount>>> = Arc::default();
+        let noted = pending_unmounts.clone();
         let timers = queue.clone();
-        let note = move |one: Leaving| {
-            noted.lock().insert(one.clone());
-            timers.add_after(Task::Left(one), UNMOUNT);
+        let start_grace_period = move |unmount: PendingUnmount| {
+            noted.lock().insert(unmount.clone());
+            timers.add_after(SharedVolumeTask::UnmountGraceExpired(unmount), UNMOUNT_GRACE_PERIOD);
         };
-        let note_released = note.clone();
+        let start_grace_period_for_volume = start_grace_period.clone();
         queue.watches(&caches.volumes, move |old, new| {
             if let Some((old, new)) = old.zip(new) {
-                plan_released(old, new).into_iter().for_each(&note_released);
+                plan_unmounts_after_hold_release(old, new)
+                    .into_iter()
+                    .for_each(&start_grace_period_for_volume);
             }
-            old.into_iter().chain(new).any(|volume| is_shared(volume)).then_some(Task::All)
+            old.into_iter()
+                .chain(new)
+                .any(|volume| is_shared(volume))
+                .then_some(SharedVolumeTask::All)
         });
         queue.watches(&caches.nodes, |old, new| {
-            let is_named = |node: &Arc<Node>| meta::annotation(&node.metadata, SENDER).is_some();
-            let asking = new.filter(|node| old.is_some_and(is_named) && !is_named(node));
-            let own = asking.map(|node| Task::Node(meta::name(&node.metadata).to_owned()));
-            (old.map(facts) != new.map(facts)).then_some(Task::All).or(own)
+            let has_sender = |node: &Arc<Node>| meta::annotation(&node.metadata, SENDER).is_some();
+            let lost_sender = new.filter(|node| old.is_some_and(has_sender) && !has_sender(node));
+            let node_task = lost_sender
+                .map(|node| SharedVolumeTask::Node(meta::name(&node.metadata).to_owned()));
+            (old.map(node_assignment_inputs) != new.map(node_assignment_inputs))
+                .then_some(SharedVolumeTask::All)
+                .or(node_task)
         });
         queue.watches(&caches.claims, |_, new| {
             let unbound = new.filter(|claim| volume_name(claim).is_none());
-            unbound.map(|claim| Task::Claim(Key::of(&claim.metadata)))
+            unbound.map(|claim| SharedVolumeTask::Claim(Key::of(&claim.metadata)))
         });
         queue.watches(&caches.pods, move |old, new| {
-            plan_leaving(old, new).into_iter().for_each(&note);
-            let [old, new] = [old, new].map(|pod| Some((pods::node_name(pod?), claims_of(pod?))));
+            plan_unmounts_after_pod_change(old, new).into_iter().for_each(&start_grace_period);
+            let [old, new] =
+                [old, new].map(|pod| Some((pods::node_name(pod?), claims_needed_by(pod?))));
             let changed = if old == new { [None, None] } else { [old, new] };
-            Vec::from_iter(changed.into_iter().flatten().flat_map(|one| one.1).map(Task::Claim))
+            Vec::from_iter(
+                changed
+                    .into_iter()
+                    .flatten()
+                    .flat_map(|(_, claims)| claims)
+                    .map(SharedVolumeTask::Claim),
+            )
         });
         let context = context.clone();
-        let answers = Mutex::default();
+        let responses = Mutex::default();
         let id = uuid::Uuid::new_v4().to_string();
-        (Arc::new(Self { context, id, queue: queue.clone(), answers, leaving }), queue)
+        (Arc::new(Self { context, id, queue: queue.clone(), responses, pending_unmounts }), queue)
     }
 
     /// The nodes that are machines, and have described themselves.
-    fn nodes(&self) -> Vec<Arc<Node>> {
+    fn real_nodes(&self) -> Vec<Arc<Node>> {
         let mut nodes = self.context.caches.nodes.all();
         nodes.retain(|node| !is_hollow(node) && boot_id(node).is_some());
         nodes
     }
 
-    fn pods_of(&self, claim: Option<Key>) -> Vec<Arc<Pod>> {
+    fn pods_needing_claim(&self, claim: Option<Key>) -> Vec<Arc<Pod>> {
         let Some(claim) = claim else { return Vec::new() };
-        let mut pods = self.context.caches.pods.indexed(&pods::with_claim(&claim));
-        pods.retain(|pod| claims_of(pod).contains(&claim));
+        let mut pods = self.context.caches.pods.by_index_term(&pods::claim_user_term(&claim));
+        pods.retain(|pod| claims_needed_by(pod).contains(&claim));
         pods
     }
 
     /// A retained volume still names its claim, and a new claim may have that name.
-    fn own_claim(&self, volume: &PersistentVolume) -> Option<Key> {
+    fn bound_claim_key(&self, volume: &PersistentVolume) -> Option<Key> {
         let claims = &self.context.caches.claims;
-        claim_key(volume).filter(|key| claims.get(key).is_some_and(|it| is_bound_to(volume, &it)))
+        claim_key(volume)
+            .filter(|key| claims.get(key).is_some_and(|claim| is_bound_to(volume, &claim)))
     }
 
     /// The shared ones of these volumes, with the nodes of their pods.
-    fn in_use(&self, volumes: Vec<Arc<PersistentVolume>>) -> Vec<InUse> {
+    fn shared_volumes_with_nodes(
+        &self,
+        volumes: Vec<Arc<PersistentVolume>>,
+    ) -> Vec<VolumeWithNodes> {
         let with_users = |volume: Arc<PersistentVolume>| {
-            let claim = self.own_claim(&volume);
-            let pods = self.pods_of(claim.clone());
+            let claim = self.bound_claim_key(&volume);
+            let pods = self.pods_needing_claim(claim.clone());
             // Late writes to a volume that is being moved would be lost.
             let claim = claim.filter(|_| Transfer::of(&volume).is_none());
-            let leaving = self.leaving.lock();
-            let late = leaving.iter().filter(|one| Some(&one.claim) == claim.as_ref());
+            let pending_unmounts = self.pending_unmounts.lock();
+            let late =
+                pending_unmounts.iter().filter(|unmount| Some(&unmount.claim) == claim.as_ref());
             let holders = Holders::of(&volume).unwrap_or_default().0.into_keys();
             let users = pods.iter().map(|pod| pods::node_name(pod).to_owned());
-            let users = users.chain(late.map(|one| one.node.clone())).chain(holders).collect();
+            let users =
+                users.chain(late.map(|unmount| unmount.node.clone())).chain(holders).collect();
             (volume, users)
         };
         volumes.into_iter().filter(|volume| is_shared(volume)).map(with_users).collect()
     }
 
     /// Queues the volume's home, and the nodes that have or just had its pods.
-    fn queue_nodes(&self, (volume, users): &InUse) {
-        let answers = self.answers.lock();
+    fn queue_nodes_of_volume(&self, (volume, users): &VolumeWithNodes) {
+        let responses = self.responses.lock();
         let reported = home(volume).and_then(|home| {
-            answers.get(home)?.as_ref().ok()?.report.get(meta::name(&volume.metadata))
+            responses.get(home)?.as_ref().ok()?.report.get(meta::name(&volume.metadata))
         });
         let clients = users.iter().chain(reported.into_iter().flat_map(|reported| reported.keys()));
         let nodes = clients.map(String::as_str).chain(home(volume));
-        nodes.for_each(|node| self.queue.add(Task::Node(node.to_owned())));
+        nodes.for_each(|node| self.queue.add(SharedVolumeTask::Node(node.to_owned())));
     }
 
     /// Selects the home for a waiting claim whose pod bypasses the scheduler with `nodeName`.
-    async fn select_node(&self, claim: &PersistentVolumeClaim) -> Result<(), Error> {
+    async fn select_home_node(&self, claim: &PersistentVolumeClaim) -> Result<(), Error> {
         let class = Key::new("", class_of_claim(claim).unwrap_or_default());
         let Some(class) = self.context.caches.storage_classes.get(&class) else { return Ok(()) };
         if class.provisioner != SHARED_PROVISIONER
@@ -210,50 +242,54 @@ impl SharedVolumes {
         {
             return Ok(());
         }
-        let pods = self.pods_of(Some(Key::of(&claim.metadata)));
-        let selected = self.nodes().into_iter().find(|node| {
+        let pods = self.pods_needing_claim(Some(Key::of(&claim.metadata)));
+        let selected = self.real_nodes().into_iter().find(|node| {
             pods.iter().any(|pod| pods::node_name(pod) == meta::name(&node.metadata))
-                && local::allows(&class, node)
+                && local::class_allows_node(&class, node)
         });
         let Some(node) = selected else { return Ok(()) };
         let patch = json!({"metadata": {"annotations": {SELECTED_NODE: node.metadata.name}}});
         self.context.patch(claim, patch, false).await.map(drop)
     }
 
-    async fn assign(&self, name: &str) -> Next {
-        let nodes = self.nodes();
+    async fn assign_volumes_to_node(&self, name: &str) -> Next {
+        let nodes = self.real_nodes();
         let node = nodes.iter().find(|node| meta::name(&node.metadata) == name);
         let Some(node) = node.filter(|node| is_ready(node)) else { return Next::OnChange };
-        let volumes = self.in_use(self.context.caches.volumes.all());
+        let volumes = self.shared_volumes_with_nodes(self.context.caches.volumes.all());
         // After a restore, the exports stay as they are until their users are known.
-        if volumes.iter().any(|one| Holders::of(&one.0).is_some_and(|all| all.0.is_empty())) {
+        let has_unknown_users = volumes
+            .iter()
+            .any(|(volume, _)| Holders::of(volume).is_some_and(|holders| holders.0.is_empty()));
+        if has_unknown_users {
             return Next::OnChange;
         }
-        let mut desired = plan(node, &nodes, &volumes, &self.answers.lock());
-        self.grant_only_to_pods(&mut desired);
-        let answer = self.send(node, desired).await.map_err(|error| error.to_string());
-        let before = self.answers.lock().insert(name.to_owned(), answer.clone());
-        if before.as_ref() != Some(&answer) {
-            let concerned = |one: &&InUse| home(&one.0) == Some(name) || one.1.contains(name);
-            for one in volumes.iter().filter(concerned) {
-                self.queue_nodes(one);
-                self.warn_pods(name, &one.0, before.as_ref(), &answer);
+        let mut desired = plan_assignment(node, &nodes, &volumes, &self.responses.lock());
+        self.restrict_new_exports_to_pod_nodes(&mut desired);
+        let response = self.send_assignment(node, desired).await.map_err(|error| error.to_string());
+        let before = self.responses.lock().insert(name.to_owned(), response.clone());
+        if before.as_ref() != Some(&response) {
+            let involves_node =
+                |usage: &&VolumeWithNodes| home(&usage.0) == Some(name) || usage.1.contains(name);
+            for usage in volumes.iter().filter(involves_node) {
+                self.queue_nodes_of_volume(usage);
+                self.warn_pods(name, &usage.0, before.as_ref(), &response);
             }
-            if let Err(why) = &answer {
+            if let Err(why) = &response {
                 warn!(node = name, why, "shared volumes not assigned");
             }
         }
-        let is_done = answer.is_ok_and(|answer| {
-            let mut all = answer.report.values().flat_map(|clients| clients.values());
-            !all.any(|access| matches!(access, Access::Refused(_)))
+        let is_done = response.is_ok_and(|response| {
+            let mut accesses = response.report.values().flat_map(|clients| clients.values());
+            !accesses.any(|access| matches!(access, Access::Refused(_)))
         });
-        if is_done { Next::OnChange } else { Next::After(RETRY) }
+        if is_done { Next::OnChange } else { Next::After(RETRY_DELAY) }
     }
 
     /// Lets a node without a pod in the API keep its export, but not gain one by its own word.
-    fn grant_only_to_pods(&self, desired: &mut Assignment) {
+    fn restrict_new_exports_to_pod_nodes(&self, desired: &mut Assignment) {
         for held in desired.held.values_mut() {
-            let pods = self.pods_of(self.own_claim(&held.volume));
+            let pods = self.pods_needing_claim(self.bound_claim_key(&held.volume));
             for (node, client) in &mut held.clients {
                 if let Client::Guarded(ip) = *client
                     && pods.iter().all(|pod| pods::node_name(pod) != node)
@@ -264,21 +300,25 @@ impl SharedVolumes {
         }
     }
 
-    async fn send(&self, object: &Node, desired: Assignment) -> Result<Answer, AgentError> {
+    async fn send_assignment(
+        &self,
+        object: &Node,
+        desired: Assignment,
+    ) -> Result<AgentResponse, AgentError> {
         let client = &self.context.client;
         let node = meta::name(&object.metadata);
         let id = &self.id;
         if meta::annotation(&object.metadata, SENDER) != Some(id.as_str()) {
             let patch = Patch::Merge(json!({"metadata": {"annotations": {SENDER: id}}}));
             let nodes = self.context.api::<Node>();
-            let named = nodes.patch(node, &PatchParams::default(), &patch).await;
-            named.map_err(|error| AgentError::Annotation(node.into(), error))?;
+            let annotated = nodes.patch(node, &PatchParams::default(), &patch).await;
+            annotated.map_err(|error| AgentError::Annotation(node.into(), error))?;
         }
         let route = format!("sharedVolumes?sender={id}");
-        let text = super::put(client, node, &route, json!(desired)).await?;
+        let text = super::put_to_agent(client, node, &route, json!(desired)).await?;
         let report =
             serde_json::from_str(&text).map_err(|error| AgentError::Report(node.into(), error))?;
-        Ok(Answer { guarded: desired.servers, report })
+        Ok(AgentResponse { blocked_servers: desired.servers, report })
     }
 
     /// Tells the volume's pods on `node` about a new answer that their agent does not report.
@@ -286,14 +326,14 @@ impl SharedVolumes {
         &self,
         node: &str,
         volume: &PersistentVolume,
-        before: Option<&Result<Answer, String>>,
-        answer: &Result<Answer, String>,
+        before: Option<&Result<AgentResponse, String>>,
+        response: &Result<AgentResponse, String>,
     ) {
         let name = meta::name(&volume.metadata);
-        let access = |answer: &Result<Answer, String>| {
-            answer.as_ref().ok()?.report.get(name)?.get(node).cloned()
+        let access = |response: &Result<AgentResponse, String>| {
+            response.as_ref().ok()?.report.get(name)?.get(node).cloned()
         };
-        let (reason, message) = match (answer, before.and_then(access), access(answer)) {
+        let (reason, message) = match (response, before.and_then(access), access(response)) {
             (Err(why), ..) => (reasons::FAILED_MOUNT, format!("shared volume {name}: {why}")),
             (_, Some(Access::Directory(_)), Some(Access::Nfs(..) | Access::Refused(_))) => {
                 let message = format!(
@@ -304,41 +344,49 @@ impl SharedVolumes {
             }
             _ => return,
         };
-        for pod in self.pods_of(claim_key(volume)) {
-            if pods::node_name(&pod) == node && (answer.is_ok() || !pods::is_ready(&pod)) {
-                self.context.record(SHARED_PROVISIONER, &*pod, Warning, reason, message.clone());
+        for pod in self.pods_needing_claim(claim_key(volume)) {
+            if pods::node_name(&pod) == node && (response.is_ok() || !pods::is_ready(&pod)) {
+                self.context.record_event(
+                    SHARED_PROVISIONER,
+                    &*pod,
+                    Warning,
+                    reason,
+                    message.clone(),
+                );
             }
         }
     }
 }
 
-impl Controller for SharedVolumes {
-    type Key = Task;
+impl Controller for SharedVolumeController {
+    type Key = SharedVolumeTask;
     const NAME: &'static str = "shared-volumes";
 
-    async fn pass(&self, task: &Task) -> Result<Next, Error> {
+    async fn pass(&self, task: &SharedVolumeTask) -> Result<Next, Error> {
         let caches = &self.context.caches;
         match task {
-            Task::Node(name) => return Ok(self.assign(name).await),
-            Task::Claim(key) => {
-                let volumes = self.in_use(caches.volumes.indexed(&by_claim(key)));
-                volumes.iter().for_each(|one| self.queue_nodes(one));
+            SharedVolumeTask::Node(name) => return Ok(self.assign_volumes_to_node(name).await),
+            SharedVolumeTask::Claim(key) => {
+                let volumes = self
+                    .shared_volumes_with_nodes(caches.volumes.by_index_term(&claim_ref_term(key)));
+                volumes.iter().for_each(|usage| self.queue_nodes_of_volume(usage));
                 if let Some(claim) = caches.claims.get(key) {
-                    self.select_node(&claim).await?;
+                    self.select_home_node(&claim).await?;
                 }
             }
-            Task::Left(one) => {
-                self.leaving.lock().remove(one);
-                self.queue.add(Task::Claim(one.claim.clone()));
+            SharedVolumeTask::UnmountGraceExpired(unmount) => {
+                self.pending_unmounts.lock().remove(unmount);
+                self.queue.add(SharedVolumeTask::Claim(unmount.claim.clone()));
             }
-            Task::All => {
-                let was_used = !self.answers.lock().is_empty();
+            SharedVolumeTask::All => {
+                let was_used = !self.responses.lock().is_empty();
                 if was_used || caches.volumes.all().iter().any(|volume| is_shared(volume)) {
-                    self.answers
+                    self.responses
                         .lock()
                         .retain(|node, _| caches.nodes.get(&Key::new("", node)).is_some());
-                    for node in self.nodes() {
-                        self.queue.add(Task::Node(meta::name(&node.metadata).to_owned()));
+                    for node in self.real_nodes() {
+                        self.queue
+                            .add(SharedVolumeTask::Node(meta::name(&node.metadata).to_owned()));
                     }
                 }
             }
@@ -375,11 +423,11 @@ mod tests {
             let before = pod(old);
             let after = new.map(pod);
             assert_eq!(
-                plan_leaving(Some(&before), after.as_ref()).len(),
+                plan_unmounts_after_pod_change(Some(&before), after.as_ref()).len(),
                 leaving,
                 "{old:?} {new:?}"
             );
-            assert_eq!(after.map_or(0, |pod| claims_of(&pod).len()), needed, "{new:?}");
+            assert_eq!(after.map_or(0, |pod| claims_needed_by(&pod).len()), needed, "{new:?}");
         }
     }
 }

@@ -18,22 +18,23 @@ use skiff_api::volume::{HOME, PROVISIONED_BY, SHARED_PROVISIONER};
 
 use crate::framework::error::{chain, is_not_found};
 use crate::framework::meta;
-pub(crate) use assign::SharedVolumes;
+pub(crate) use assign::SharedVolumeController;
 pub(super) use plan::{boot_id, is_same_disk};
 
 /// The `spec.nfs.server` of a volume with a home. The source is immutable, while homes and
 /// their addresses change; this name never resolves.
-const PLACEHOLDER: &str = "shared.skiff.invalid";
+const PLACEHOLDER_SERVER: &str = "shared.skiff.invalid";
 /// Time for an agent to answer. It may have to start the NFS server, or mount a NAS.
 const AGENT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Turns a local volume that is planned for `node` into one of this shared class.
-pub(super) fn convert(volume: &mut PersistentVolume, class: &StorageClass, node: &str) {
-    let nas = nas::of_class(class).ok().flatten();
-    let (server, parent) = nas.unwrap_or((PLACEHOLDER, ""));
+pub(super) fn convert_to_shared(volume: &mut PersistentVolume, class: &StorageClass, node: &str) {
+    let nas = nas::server_and_path_of_class(class).ok().flatten();
+    let (server, parent) = nas.unwrap_or((PLACEHOLDER_SERVER, ""));
     let path = format!("{}/{}", parent.trim_end_matches('/'), meta::name(&volume.metadata));
     let spec = volume.spec.get_or_insert_default();
-    (spec.local, spec.node_affinity) = (None, None);
+    spec.local = None;
+    spec.node_affinity = None;
     spec.nfs = Some(NFSVolumeSource { server: server.to_owned(), path, read_only: None });
     spec.mount_options.clone_from(&class.mount_options);
     let annotations = volume.metadata.annotations.get_or_insert_default();
@@ -61,7 +62,7 @@ pub(super) enum AgentError {
 }
 
 /// Sends `body` to a route of the node's agent. Returns the answer.
-async fn put(
+async fn put_to_agent(
     client: &kube::Client,
     node: &str,
     route: &str,
@@ -72,7 +73,7 @@ async fn put(
         .body(body.to_string().into_bytes())
         .map_err(AgentError::Uri)?;
     match tokio::time::timeout(AGENT_TIMEOUT, client.request_text(request)).await {
-        Ok(Ok(answer)) => Ok(answer),
+        Ok(Ok(response)) => Ok(response),
         Ok(Err(error)) if is_not_found(&error) => Err(AgentError::TooOld(node.into())),
         Ok(Err(error)) => Err(AgentError::Request(node.into(), error)),
         Err(_) => Err(AgentError::Silent(node.into())),
@@ -90,7 +91,7 @@ mod tests {
     #[test]
     fn a_volume_has_either_a_home_or_a_nas() {
         let cases = [
-            (json!({}), Some("a"), PLACEHOLDER, "/v"),
+            (json!({}), Some("a"), PLACEHOLDER_SERVER, "/v"),
             (json!({"server": "nas", "path": "/k8s/"}), None, "nas", "/k8s/v"),
             (json!({"server": "nas", "path": "/"}), None, "nas", "/v"),
         ];
@@ -98,8 +99,8 @@ mod tests {
             let class = typed(json!({"provisioner": "", "parameters": parameters}));
             let spec = json!({"local": {"path": "/x"}, "nodeAffinity": {}});
             let mut volume = typed(json!({"metadata": {"name": "v"}, "spec": spec}));
-            convert(&mut volume, &class, "a");
-            assert_eq!((home(&volume), nas::holds(&volume)), (node, node.is_none()));
+            convert_to_shared(&mut volume, &class, "a");
+            assert_eq!((home(&volume), nas::is_on_nas(&volume)), (node, node.is_none()));
             assert_eq!(json!(volume.spec), json!({"nfs": {"server": server, "path": path}}));
         }
     }

@@ -15,27 +15,30 @@ use crate::framework::meta;
 /// Annotation of a volume on a NAS: the node that created its directory.
 const CREATED_ON: &str = "skiff.dev/created-on";
 /// Number of nodes that one pass asks.
-const ATTEMPTS: usize = 3;
+const MAX_NODES_TRIED: usize = 3;
 
 /// The server and path that a shared class names, or the fault in its parameters. A
 /// misspelled one must not put data on a node that was meant for the NAS.
-pub(in crate::volume) fn of_class(
+pub(in crate::volume) fn server_and_path_of_class(
     class: &StorageClass,
 ) -> Result<Option<(&str, &str)>, &'static str> {
-    let Some(all) = &class.parameters else { return Ok(None) };
+    let Some(parameters) = &class.parameters else { return Ok(None) };
     let is_host = |text: &str| {
-        let is_plain = |one: char| one.is_ascii_alphanumeric() || ".-_:[]".contains(one);
+        let is_plain =
+            |character: char| character.is_ascii_alphanumeric() || ".-_:[]".contains(character);
         !text.is_empty() && !text.starts_with('-') && text.chars().all(is_plain)
     };
-    match (all.get("server"), all.get("path")) {
-        (None, None) if all.keys().all(|key| key == "enforceSize") => Ok(None),
+    match (parameters.get("server"), parameters.get("path")) {
+        (None, None) if parameters.keys().all(|key| key == "enforceSize") => Ok(None),
         (Some(server), _) if !is_host(server) => {
             Err("the parameter server must be a host name or an address; create the class again")
         }
         (_, Some(path)) if !path.starts_with('/') || path.split('/').any(|part| part == "..") => {
             Err("the parameter path must be absolute and without `..`; create the class again")
         }
-        (Some(server), Some(path)) if all.len() == 2 => Ok(Some((server.as_str(), path.as_str()))),
+        (Some(server), Some(path)) if parameters.len() == 2 => {
+            Ok(Some((server.as_str(), path.as_str())))
+        }
         _ => Err(
             "the parameters must be either server and path, or enforceSize; create the class again",
         ),
@@ -43,32 +46,34 @@ pub(in crate::volume) fn of_class(
 }
 
 /// Whether a NAS holds this volume of Skiff.
-pub(in crate::volume) fn holds(volume: &PersistentVolume) -> bool {
+pub(in crate::volume) fn is_on_nas(volume: &PersistentVolume) -> bool {
     meta::annotation(&volume.metadata, PROVISIONED_BY) == Some(SHARED_PROVISIONER)
         && meta::annotation(&volume.metadata, HOME).is_none()
 }
 
 /// Creates the directory of a planned volume, if possible from the node of its first pod.
-pub(in crate::volume) async fn create(
+pub(in crate::volume) async fn create_directory(
     context: &Context,
     volume: &mut PersistentVolume,
     selected: Option<&str>,
 ) -> Result<(), Error> {
-    let node = ensure(context, volume, true, selected).await?;
+    let node = ensure_directory_state(context, volume, true, selected).await?;
     volume.metadata.annotations.get_or_insert_default().insert(CREATED_ON.to_owned(), node);
     Ok(())
 }
 
 /// Deletes the volume's directory.
-pub(in crate::volume) async fn delete(
+pub(in crate::volume) async fn delete_directory(
     context: &Context,
     volume: &PersistentVolume,
 ) -> Result<(), Error> {
-    ensure(context, volume, false, meta::annotation(&volume.metadata, CREATED_ON)).await.map(drop)
+    ensure_directory_state(context, volume, false, meta::annotation(&volume.metadata, CREATED_ON))
+        .await
+        .map(drop)
 }
 
 /// Returns the node that did the work, or the error of the first one.
-async fn ensure(
+async fn ensure_directory_state(
     context: &Context,
     volume: &PersistentVolume,
     exists: bool,
@@ -78,12 +83,12 @@ async fn ensure(
     nodes.retain(|node| is_ready(node) && !is_hollow(node) && !is_quarantined(node));
     nodes.sort_by_key(|node| node.metadata.name.as_deref() != preferred);
     // The node of the first pod has to reach the NAS anyway.
-    nodes.truncate(if exists && preferred.is_some() { 1 } else { ATTEMPTS });
+    nodes.truncate(if exists && preferred.is_some() { 1 } else { MAX_NODES_TRIED });
     let desired = NasDirectory { volume: volume.clone(), exists };
     let mut failure = None;
     for node in &nodes {
         let node = meta::name(&node.metadata);
-        match super::put(&context.client, node, "nasDirectories", json!(desired)).await {
+        match super::put_to_agent(&context.client, node, "nasDirectories", json!(desired)).await {
             Ok(_) => return Ok(node.to_owned()),
             Err(why) => failure = failure.or(Some(why.to_string())),
         }
@@ -111,7 +116,7 @@ mod tests {
         ];
         for (parameters, expected) in cases {
             let class = crate::testing::typed(json!({"provisioner": "", "parameters": parameters}));
-            assert_eq!(of_class(&class).ok(), expected, "{parameters}");
+            assert_eq!(server_and_path_of_class(&class).ok(), expected, "{parameters}");
         }
     }
 }

@@ -16,42 +16,44 @@ use crate::framework::meta;
 
 /// An agent's answer to its last assignment.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub(super) struct Answer {
+pub(super) struct AgentResponse {
     /// The servers from which it keeps its pods.
-    pub(super) guarded: BTreeMap<String, IpAddr>,
+    pub(super) blocked_servers: BTreeMap<String, IpAddr>,
     pub(super) report: Report,
 }
 
 /// Answers or failures, by node.
-pub(super) type Answers = HashMap<String, Result<Answer, String>>;
+pub(super) type AgentResponses = HashMap<String, Result<AgentResponse, String>>;
 
 /// A shared volume, and the nodes of its pods.
-pub(super) type InUse = (Arc<PersistentVolume>, BTreeSet<String>);
+pub(super) type VolumeWithNodes = (Arc<PersistentVolume>, BTreeSet<String>);
 
 /// The assignment of `node`, which is one of `nodes`.
-pub(super) fn plan(
+pub(super) fn plan_assignment(
     node: &Node,
     nodes: &[Arc<Node>],
-    volumes: &[InUse],
-    answers: &Answers,
+    volumes: &[VolumeWithNodes],
+    responses: &AgentResponses,
 ) -> Assignment {
-    let own = meta::name(&node.metadata);
-    let named = |name: &str| nodes.iter().find(|node| meta::name(&node.metadata) == name);
+    let node_name = meta::name(&node.metadata);
+    let find_node = |name: &str| nodes.iter().find(|node| meta::name(&node.metadata) == name);
     let is_one_machine = nodes.iter().all(|other| is_same_disk(node, other));
     let mut desired = Assignment::default();
     for (volume, users) in volumes {
         let name = meta::name(&volume.metadata);
         let home = home(volume).unwrap_or_default();
-        let holder = named(home).map(Arc::as_ref);
-        if let Some(server) = holder.and_then(address).filter(|_| !is_one_machine) {
+        let home_node = find_node(home).map(Arc::as_ref);
+        if let Some(server) = home_node.and_then(primary_address).filter(|_| !is_one_machine) {
             desired.servers.insert(home.to_owned(), server);
         }
-        if home == own && !users.is_empty() {
-            let entry = |user: &String| Some((user.clone(), client(node, named(user)?, answers)?));
+        if home == node_name && !users.is_empty() {
+            let entry = |user: &String| {
+                Some((user.clone(), plan_client_access(node, find_node(user)?, responses)?))
+            };
             let clients = users.iter().filter_map(entry).collect();
             desired.held.insert(name.to_owned(), Held { volume: (**volume).clone(), clients });
         }
-        if !users.contains(own) {
+        if !users.contains(node_name) {
             continue;
         }
         let refused = |state: &str| {
@@ -62,17 +64,24 @@ pub(super) fn plan(
             );
             Some(Access::Refused(why))
         };
-        let access = match (holder, answers.get(home)) {
+        let access = match (home_node, responses.get(home)) {
             (None, _) => refused("has left the cluster"),
-            (Some(holder), _) if !is_ready(holder) => refused("is not ready"),
+            (Some(home_node), _) if !is_ready(home_node) => refused("is not ready"),
             // Only an answer from its present address proves that the home has that address.
-            (_, Some(Ok(answer))) if answer.guarded.get(home) != desired.servers.get(home) => None,
-            (_, Some(Ok(answer))) => answer.report.get(name).and_then(|all| all.get(own)).cloned(),
-            (_, Some(Err(why))) if home != own => Some(Access::Refused(why.clone())),
+            (_, Some(Ok(response)))
+                if response.blocked_servers.get(home) != desired.servers.get(home) =>
+            {
+                None
+            }
+            (_, Some(Ok(response))) => {
+                response.report.get(name).and_then(|clients| clients.get(node_name)).cloned()
+            }
+            (_, Some(Err(why))) if home != node_name => Some(Access::Refused(why.clone())),
             _ => None,
         };
         // For older agents, which do not know the mark.
-        let access = Holders::of(volume).map(|all| Access::Refused(all.explain(name))).or(access);
+        let access =
+            Holders::of(volume).map(|holders| Access::Refused(holders.explain(name))).or(access);
         let used = access.map(|access| (name.to_owned(), Used { home: home.to_owned(), access }));
         desired.used.extend(used);
     }
@@ -80,7 +89,7 @@ pub(super) fn plan(
 }
 
 /// The node's InternalIP of the primary family.
-pub(super) fn address(node: &Node) -> Option<IpAddr> {
+pub(super) fn primary_address(node: &Node) -> Option<IpAddr> {
     node_addresses(node).first().copied()
 }
 
@@ -88,23 +97,26 @@ pub(crate) fn boot_id(node: &Node) -> Option<&str> {
     Some(node.status.as_ref()?.node_info.as_ref()?.boot_id.as_str()).filter(|id| !id.is_empty())
 }
 
-fn client(home: &Node, user: &Node, answers: &Answers) -> Option<Client> {
+fn plan_client_access(home: &Node, user: &Node, responses: &AgentResponses) -> Option<Client> {
     if is_same_disk(home, user) {
         return Some(Client::SameDisk);
     }
-    let answer = answers.get(meta::name(&user.metadata)).and_then(|answer| answer.as_ref().ok());
-    let guarded = answer.and_then(|answer| answer.guarded.get(meta::name(&home.metadata)));
-    let is_guarded = guarded.is_some_and(|server| Some(*server) == address(home));
-    address(user).map(if is_guarded { Client::Guarded } else { Client::Unconfirmed })
+    let response =
+        responses.get(meta::name(&user.metadata)).and_then(|result| result.as_ref().ok());
+    let blocked_address =
+        response.and_then(|response| response.blocked_servers.get(meta::name(&home.metadata)));
+    let blocks_server =
+        blocked_address.is_some_and(|server| Some(*server) == primary_address(home));
+    primary_address(user).map(if blocks_server { Client::Guarded } else { Client::Unconfirmed })
 }
 
 /// Whether both nodes see the same files, as in a lab. Nodes in containers share a kernel
 /// too, but each has its own files at the same path. This is the nodes' own word, so an agent
 /// checks it on its disk before it mounts.
-pub(crate) fn is_same_disk(one: &Node, other: &Node) -> bool {
-    let dirs = [one, other].map(|node| meta::annotation(&node.metadata, LOCAL_VOLUMES_DIR));
-    one.metadata.name == other.metadata.name
-        || (boot_id(one) == boot_id(other) && dirs[0] != dirs[1])
+pub(crate) fn is_same_disk(first: &Node, second: &Node) -> bool {
+    let dirs = [first, second].map(|node| meta::annotation(&node.metadata, LOCAL_VOLUMES_DIR));
+    first.metadata.name == second.metadata.name
+        || (boot_id(first) == boot_id(second) && dirs[0] != dirs[1])
 }
 
 #[cfg(test)]
@@ -119,7 +131,7 @@ mod tests {
         [192, 0, 2, number].into()
     }
 
-    fn node(number: u8, boot: &str, dir: &str) -> Arc<Node> {
+    fn ready_node(number: u8, boot: &str, dir: &str) -> Arc<Node> {
         Arc::new(typed(json!({
             "metadata": {"name": format!("n{number}"), "annotations": {LOCAL_VOLUMES_DIR: dir}},
             "status": {"nodeInfo": {"bootID": boot}, "conditions": [{"type": "Ready", "status": "True"}],
@@ -128,25 +140,32 @@ mod tests {
     }
 
     /// A volume on n1 with a pod on n2.
-    fn volumes() -> [InUse; 1] {
+    fn volume_on_n1_used_by_n2() -> [VolumeWithNodes; 1] {
         let annotations = json!({PROVISIONED_BY: SHARED_PROVISIONER, HOME: "n1"});
         let volume = typed(json!({"metadata": {"name": "v", "annotations": annotations}}));
         [(Arc::new(volume), ["n2".to_owned()].into())]
     }
 
     #[test]
-    fn another_machine_has_to_guard_the_servers_current_address() {
+    fn another_machine_has_to_block_the_servers_current_address() {
         let cases = [
-            ("lab", node(2, "a", "/2"), 1, Client::SameDisk),
-            ("container", node(2, "a", "/1"), 1, Client::Guarded(ip(2))),
-            ("machine", node(2, "b", "/2"), 1, Client::Guarded(ip(2))),
-            ("former address", node(2, "b", "/1"), 9, Client::Unconfirmed(ip(2))),
+            ("lab", ready_node(2, "a", "/2"), 1, Client::SameDisk),
+            ("container", ready_node(2, "a", "/1"), 1, Client::Guarded(ip(2))),
+            ("machine", ready_node(2, "b", "/2"), 1, Client::Guarded(ip(2))),
+            ("former address", ready_node(2, "b", "/1"), 9, Client::Unconfirmed(ip(2))),
         ];
         for (case, user, guarded, expected) in cases {
-            let nodes = [node(1, "a", "/1"), user, node(3, "a", "/3")];
-            let answer =
-                Answer { guarded: [("n1".into(), ip(guarded))].into(), ..Answer::default() };
-            let desired = plan(&nodes[0], &nodes, &volumes(), &[("n2".into(), Ok(answer))].into());
+            let nodes = [ready_node(1, "a", "/1"), user, ready_node(3, "a", "/3")];
+            let answer = AgentResponse {
+                blocked_servers: [("n1".into(), ip(guarded))].into(),
+                ..AgentResponse::default()
+            };
+            let desired = plan_assignment(
+                &nodes[0],
+                &nodes,
+                &volume_on_n1_used_by_n2(),
+                &[("n2".into(), Ok(answer))].into(),
+            );
             assert_eq!(json!(desired.held["v"].clients), json!({"n2": expected}), "{case}");
             assert_eq!(desired.servers.is_empty(), case == "lab", "{case}");
         }
@@ -154,18 +173,24 @@ mod tests {
 
     #[test]
     fn a_client_gets_the_answer_of_the_home() {
-        let nodes = [node(1, "a", "/"), node(2, "b", "/")];
-        let access = |known: &[Arc<Node>], answer: Result<Answer, String>| {
-            let mut desired = plan(&nodes[1], known, &volumes(), &[("n1".into(), answer)].into());
+        let nodes = [ready_node(1, "a", "/"), ready_node(2, "b", "/")];
+        let access = |known: &[Arc<Node>], answer: Result<AgentResponse, String>| {
+            let mut desired = plan_assignment(
+                &nodes[1],
+                known,
+                &volume_on_n1_used_by_n2(),
+                &[("n1".into(), answer)].into(),
+            );
             desired.used.remove("v").map(|used| used.access)
         };
         let nfs = Access::Nfs(ip(1), "/v".into());
         let report = [("v".into(), [("n2".into(), nfs.clone())].into())].into();
-        let granted = Answer { report, guarded: [("n1".into(), ip(1))].into() };
-        let outdated = Answer { guarded: [("n1".into(), ip(9))].into(), ..granted.clone() };
+        let granted = AgentResponse { report, blocked_servers: [("n1".into(), ip(1))].into() };
+        let outdated =
+            AgentResponse { blocked_servers: [("n1".into(), ip(9))].into(), ..granted.clone() };
         assert_eq!(access(&nodes, Ok(outdated)), None);
         assert_eq!(access(&nodes, Ok(granted.clone())), Some(nfs));
-        assert_eq!(access(&nodes, Ok(Answer::default())), None);
+        assert_eq!(access(&nodes, Ok(AgentResponse::default())), None);
         assert_eq!(access(&nodes, Err("why".into())), Some(Access::Refused("why".into())));
         assert!(matches!(access(&nodes[1..], Ok(granted)), Some(Access::Refused(_))));
     }

@@ -16,20 +16,20 @@ use tokio::time::Instant;
 use crate::framework::meta;
 
 /// Stabilization window for scaling down, unless the autoscaler sets one.
-const SCALE_DOWN_WINDOW: Duration = Duration::from_secs(300);
+const DEFAULT_SCALE_DOWN_WINDOW: Duration = Duration::from_secs(300);
 /// The longest stabilization window and the longest period that the API accepts.
-const LONGEST: Duration = Duration::from_secs(3600);
+const HISTORY_RETENTION: Duration = Duration::from_secs(3600);
 
 /// Recent recommendations and changes of one autoscaler.
 #[derive(Debug)]
-pub(super) struct History {
+pub(super) struct ScalingHistory {
     recommendations: Vec<(Instant, i32)>,
     changes: Vec<(Instant, i32)>,
 }
 
 /// The limits of one autoscaler.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Limits<'a> {
+pub(super) struct ScalingLimits<'a> {
     /// `spec.minReplicas`.
     pub(super) min: i32,
     /// `spec.maxReplicas`.
@@ -40,160 +40,196 @@ pub(super) struct Limits<'a> {
 
 /// A number of replicas within the limits.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Limited {
+pub(super) struct LimitedReplicas {
     pub(super) replicas: i32,
     /// Reason and message of the condition `AbleToScale`.
-    pub(super) able: (&'static str, &'static str),
+    pub(super) able_to_scale: (&'static str, &'static str),
     /// Whether a limit changed the number: status of the condition `ScalingLimited`.
     pub(super) is_limited: bool,
     /// Reason and message of that condition.
-    pub(super) limit: (&'static str, &'static str),
+    pub(super) scaling_limited: (&'static str, &'static str),
 }
 
-const READY: (&str, &str) = ("ReadyForNewScale", "recommended size matches current size");
-const LOWEST: (&str, &str) = (
+const READY_FOR_NEW_SCALE: (&str, &str) =
+    ("ReadyForNewScale", "recommended size matches current size");
+const SCALE_UP_STABILIZED: (&str, &str) = (
     "ScaleUpStabilized",
     "recent recommendations were lower than current one, applying the lowest recent recommendation",
 );
-const HIGHEST: (&str, &str) = (
+const SCALE_DOWN_STABILIZED: (&str, &str) = (
     "ScaleDownStabilized",
     "recent recommendations were higher than current one, applying the highest recent recommendation",
 );
-const WITHIN: (&str, &str) =
+const DESIRED_WITHIN_RANGE: (&str, &str) =
     ("DesiredWithinRange", "the desired count is within the acceptable range");
-const TOO_MANY: (&str, &str) = (
+const ABOVE_MAX_REPLICAS: (&str, &str) = (
     reasons::TOO_MANY_REPLICAS,
     "the desired replica count is more than the maximum replica count",
 );
-const TOO_FEW: (&str, &str) =
+const BELOW_MIN_REPLICAS: (&str, &str) =
     ("TooFewReplicas", "the desired replica count is less than the minimum replica count");
-const TOO_FAST_UP: (&str, &str) =
+const SCALE_UP_LIMIT: (&str, &str) =
     ("ScaleUpLimit", "the desired replica count is increasing faster than the maximum scale rate");
-const TOO_FAST_DOWN: (&str, &str) = (
+const SCALE_DOWN_LIMIT: (&str, &str) = (
     "ScaleDownLimit",
     "the desired replica count is decreasing faster than the maximum scale rate",
 );
 
-impl History {
+impl ScalingHistory {
     /// The past of an autoscaler whose target has `current` replicas.
     pub(super) fn new(current: i32, now: Instant) -> Self {
         Self { recommendations: vec![(now, current)], changes: Vec::new() }
     }
 
     /// Remembers that the number of replicas was changed.
-    pub(super) fn changed(&mut self, from: i32, to: i32, now: Instant) {
-        self.changes.retain(|(at, _)| now.duration_since(*at) < LONGEST);
+    pub(super) fn record_change(&mut self, from: i32, to: i32, now: Instant) {
+        self.changes.retain(|(changed_at, _)| now.duration_since(*changed_at) < HISTORY_RETENTION);
         self.changes.push((now, to.saturating_sub(from)));
     }
 
     /// Brings the `desired` number of replicas within the limits.
-    pub(super) fn limit(
+    pub(super) fn apply_limits(
         &mut self,
-        limits: Limits<'_>,
+        limits: ScalingLimits<'_>,
         current: i32,
         desired: i32,
         now: Instant,
-    ) -> Limited {
-        let stable = self.stabilize(limits.behavior, current, desired, now);
-        let able = match stable {
-            _ if stable == desired => READY,
-            _ if limits.behavior.is_some() && desired >= current => LOWEST,
-            _ => HIGHEST,
+    ) -> LimitedReplicas {
+        let stabilized = self.stabilize_recommendation(limits.behavior, current, desired, now);
+        let able_to_scale = if stabilized == desired {
+            READY_FOR_NEW_SCALE
+        } else if limits.behavior.is_some() && desired >= current {
+            SCALE_UP_STABILIZED
+        } else {
+            SCALE_DOWN_STABILIZED
         };
-        let least = limits.min;
-        let below = TOO_FEW;
-        let (least, below) = match limits.behavior.and_then(|rules| rules.scale_down.as_ref()) {
-            Some(rules) if stable < current => {
-                let slowest = self.lowest(rules, current, now).min(current);
-                if slowest > least { (slowest, TOO_FAST_DOWN) } else { (least, below) }
+
+        // The lower bound is `minReplicas`, unless the scale-down policies are stricter.
+        let mut lower_bound = limits.min;
+        let mut lower_bound_reason = BELOW_MIN_REPLICAS;
+        let scale_down_rules = limits.behavior.and_then(|behavior| behavior.scale_down.as_ref());
+        if let Some(rules) = scale_down_rules
+            && stabilized < current
+        {
+            let policy_minimum = self.min_replicas_by_policies(rules, current, now).min(current);
+            if policy_minimum > lower_bound {
+                lower_bound = policy_minimum;
+                lower_bound_reason = SCALE_DOWN_LIMIT;
             }
-            _ => (least, below),
-        };
-        let fastest = match limits.behavior.and_then(|rules| rules.scale_up.as_ref()) {
-            Some(rules) => self.highest(rules, current, now).max(current),
+        }
+
+        // The upper bound is `maxReplicas`, unless the scale-up policies are stricter.
+        let scale_up_rules = limits.behavior.and_then(|behavior| behavior.scale_up.as_ref());
+        let policy_maximum = match scale_up_rules {
+            Some(rules) => self.max_replicas_by_policies(rules, current, now).max(current),
+            // Without scale-up rules, one step may double the replicas or raise them to 4.
             None => current.saturating_mul(2).max(4),
         };
-        let (most, above) =
-            if limits.max > fastest { (fastest, TOO_FAST_UP) } else { (limits.max, TOO_MANY) };
-        let (replicas, limit) = match stable {
-            _ if stable < least => (least, below),
-            _ if stable > most => (most, above),
-            _ => (stable, WITHIN),
+        let (upper_bound, upper_bound_reason) = if limits.max > policy_maximum {
+            (policy_maximum, SCALE_UP_LIMIT)
+        } else {
+            (limits.max, ABOVE_MAX_REPLICAS)
         };
-        Limited { replicas, able, is_limited: replicas != stable, limit }
+
+        let (replicas, scaling_limited) = if stabilized < lower_bound {
+            (lower_bound, lower_bound_reason)
+        } else if stabilized > upper_bound {
+            (upper_bound, upper_bound_reason)
+        } else {
+            (stabilized, DESIRED_WITHIN_RANGE)
+        };
+        let is_limited = replicas != stabilized;
+        LimitedReplicas { replicas, able_to_scale, is_limited, scaling_limited }
     }
 
     /// The number that the recommendations within the stabilization windows allow.
-    fn stabilize(
+    fn stabilize_recommendation(
         &mut self,
         behavior: Option<&HorizontalPodAutoscalerBehavior>,
         current: i32,
         desired: i32,
         now: Instant,
     ) -> i32 {
-        let window = |rules: Option<&HPAScalingRules>, default| {
+        let window_or_default = |rules: Option<&HPAScalingRules>, default| {
             let seconds = rules.and_then(|rules| rules.stabilization_window_seconds);
             seconds.map_or(default, meta::seconds)
         };
-        let up = window(behavior.and_then(|rules| rules.scale_up.as_ref()), Duration::ZERO);
-        let down = window(behavior.and_then(|rules| rules.scale_down.as_ref()), SCALE_DOWN_WINDOW);
-        self.recommendations.retain(|(at, _)| now.duration_since(*at) < LONGEST);
-        let within = |window: Duration| {
-            let recent =
-                self.recommendations.iter().filter(move |(at, _)| now.duration_since(*at) < window);
-            recent.map(|(_, replicas)| *replicas)
+        let scale_up_rules = behavior.and_then(|behavior| behavior.scale_up.as_ref());
+        let scale_down_rules = behavior.and_then(|behavior| behavior.scale_down.as_ref());
+        let scale_up_window = window_or_default(scale_up_rules, Duration::ZERO);
+        let scale_down_window = window_or_default(scale_down_rules, DEFAULT_SCALE_DOWN_WINDOW);
+
+        self.recommendations
+            .retain(|(made_at, _)| now.duration_since(*made_at) < HISTORY_RETENTION);
+        let recommendations_within = |window: Duration| {
+            self.recommendations
+                .iter()
+                .filter(move |(made_at, _)| now.duration_since(*made_at) < window)
+                .map(|(_, replicas)| *replicas)
         };
-        let lowest = within(up).fold(desired, i32::min);
-        let highest = within(down).fold(desired, i32::max);
+        let lowest = recommendations_within(scale_up_window).fold(desired, i32::min);
+        let highest = recommendations_within(scale_down_window).fold(desired, i32::max);
         self.recommendations.push((now, desired));
-        // Without a behaviour only scaling down is stabilized, also after the limit on
-        // scaling up has cut an earlier recommendation.
+
+        // Without `spec.behavior`, only scaling down is stabilized. The highest recent
+        // recommendation then applies, even if the scale-up limit kept the target from reaching it.
         if behavior.is_none() { highest } else { current.clamp(lowest, highest) }
     }
 
     /// The most replicas that the policies allow.
-    fn highest(&self, rules: &HPAScalingRules, current: i32, now: Instant) -> i32 {
-        let allowed = |policy: &HPAScalingPolicy| {
-            let start = self.start_of_period(policy, current, now);
+    fn max_replicas_by_policies(&self, rules: &HPAScalingRules, current: i32, now: Instant) -> i32 {
+        let allowed_by_policy = |policy: &HPAScalingPolicy| {
+            let initial_replicas = self.replicas_at_period_start(policy, current, now);
             match policy.type_.as_str() {
                 "Percent" => {
-                    (f64::from(start) * (1.0 + f64::from(policy.value) / 100.0)).ceil() as i32
+                    let factor = 1.0 + f64::from(policy.value) / 100.0;
+                    (f64::from(initial_replicas) * factor).ceil() as i32
                 }
-                _ => start.saturating_add(policy.value),
+                _ => initial_replicas.saturating_add(policy.value),
             }
         };
-        let allowed = rules.policies.iter().flatten().map(allowed);
-        match rules.select_policy.as_deref() {
+        let allowed = rules.policies.iter().flatten().map(allowed_by_policy);
+        let selected = match rules.select_policy.as_deref() {
             Some("Disabled") => None,
             Some("Min") => allowed.min(),
             _ => allowed.max(),
-        }
-        .unwrap_or(current)
+        };
+        selected.unwrap_or(current)
     }
 
     /// The fewest replicas that the policies allow.
-    fn lowest(&self, rules: &HPAScalingRules, current: i32, now: Instant) -> i32 {
-        let allowed = |policy: &HPAScalingPolicy| {
-            let start = self.start_of_period(policy, current, now);
+    fn min_replicas_by_policies(&self, rules: &HPAScalingRules, current: i32, now: Instant) -> i32 {
+        let allowed_by_policy = |policy: &HPAScalingPolicy| {
+            let initial_replicas = self.replicas_at_period_start(policy, current, now);
             match policy.type_.as_str() {
-                "Percent" => (f64::from(start) * (1.0 - f64::from(policy.value) / 100.0)) as i32,
-                _ => start.saturating_sub(policy.value),
+                "Percent" => {
+                    let factor = 1.0 - f64::from(policy.value) / 100.0;
+                    (f64::from(initial_replicas) * factor) as i32
+                }
+                _ => initial_replicas.saturating_sub(policy.value),
             }
         };
-        let allowed = rules.policies.iter().flatten().map(allowed);
-        match rules.select_policy.as_deref() {
+        let allowed = rules.policies.iter().flatten().map(allowed_by_policy);
+        let selected = match rules.select_policy.as_deref() {
             Some("Disabled") => None,
+            // `Min` selects the smallest change, which leaves the most replicas.
             Some("Min") => allowed.max(),
             _ => allowed.min(),
-        }
-        .unwrap_or(current)
+        };
+        selected.unwrap_or(current)
     }
 
     /// The number of replicas when the policy's period began.
-    fn start_of_period(&self, policy: &HPAScalingPolicy, current: i32, now: Instant) -> i32 {
+    fn replicas_at_period_start(
+        &self,
+        policy: &HPAScalingPolicy,
+        current: i32,
+        now: Instant,
+    ) -> i32 {
         let period = meta::seconds(policy.period_seconds);
-        let recent = self.changes.iter().filter(|(at, _)| now.duration_since(*at) < period);
-        recent.fold(current, |replicas, (_, change)| replicas.saturating_sub(*change))
+        let recent_changes =
+            self.changes.iter().filter(|(changed_at, _)| now.duration_since(*changed_at) < period);
+        recent_changes.fold(current, |replicas, (_, change)| replicas.saturating_sub(*change))
     }
 }
 
@@ -203,33 +239,37 @@ mod tests {
 
     use super::*;
 
-    fn behavior(value: Value) -> HorizontalPodAutoscalerBehavior {
+    fn behavior_from_json(value: Value) -> HorizontalPodAutoscalerBehavior {
         serde_json::from_value(value).unwrap()
     }
 
-    fn policy(type_: &str, value: i32, period: i32) -> Value {
+    fn policy_json(type_: &str, value: i32, period: i32) -> Value {
         json!({ "type": type_, "value": value, "periodSeconds": period })
     }
 
     /// An autoscaler whose recommendations are applied every 15 seconds. Returns the
     /// replicas and the reason of their limit.
-    fn run(
+    fn simulate_scaling(
         behavior: Option<&HorizontalPodAutoscalerBehavior>,
         start: i32,
         desired: &[i32],
     ) -> Vec<(i32, &'static str)> {
-        let limits = Limits { min: 1, max: 20, behavior };
+        let limits = ScalingLimits { min: 1, max: 20, behavior };
         let mut now = Instant::now();
-        let mut history = History::new(start, now);
+        let mut history = ScalingHistory::new(start, now);
         let mut current = start;
         let mut step = |desired: &i32| {
             now += Duration::from_secs(15);
-            let limited = history.limit(limits, current, *desired, now);
+            let limited = history.apply_limits(limits, current, *desired, now);
             if limited.replicas != current {
-                history.changed(current, limited.replicas, now);
+                history.record_change(current, limited.replicas, now);
                 current = limited.replicas;
             }
-            let reason = if limited.able == READY { limited.limit.0 } else { limited.able.0 };
+            let reason = if limited.able_to_scale == READY_FOR_NEW_SCALE {
+                limited.scaling_limited.0
+            } else {
+                limited.able_to_scale.0
+            };
             (current, reason)
         };
         desired.iter().map(&mut step).collect()
@@ -244,20 +284,20 @@ mod tests {
             (20, "TooManyReplicas"),
             (20, "ScaleDownStabilized"),
         ];
-        assert_eq!(run(None, 1, &[30, 30, 30, 30, 2]), expected);
+        assert_eq!(simulate_scaling(None, 1, &[30, 30, 30, 30, 2]), expected);
         let mut low = vec![2; 22];
         low[0] = 9;
-        let steps = run(None, 9, &low);
+        let steps = simulate_scaling(None, 9, &low);
         assert_eq!((steps[19].0, steps[21]), (9, (2, "DesiredWithinRange")), "after 5 minutes");
-        assert_eq!(run(None, 1, &[0]), [(1, "ScaleDownStabilized")]);
+        assert_eq!(simulate_scaling(None, 1, &[0]), [(1, "ScaleDownStabilized")]);
     }
 
     #[tokio::test]
     async fn policies_limit_the_change_per_period() {
-        let up = behavior(json!({
-            "scaleUp": { "policies": [policy("Pods", 2, 30), policy("Percent", 50, 30)],
+        let up = behavior_from_json(json!({
+            "scaleUp": { "policies": [policy_json("Pods", 2, 30), policy_json("Percent", 50, 30)],
                 "selectPolicy": "Max" },
-            "scaleDown": { "policies": [policy("Percent", 100, 15)], "stabilizationWindowSeconds": 0 },
+            "scaleDown": { "policies": [policy_json("Percent", 100, 15)], "stabilizationWindowSeconds": 0 },
         }));
         let expected = [
             (3, "ScaleUpLimit"),
@@ -265,17 +305,17 @@ mod tests {
             (5, "ScaleUpLimit"),
             (1, "DesiredWithinRange"),
         ];
-        assert_eq!(run(Some(&up), 1, &[9, 9, 9, 1]), expected);
+        assert_eq!(simulate_scaling(Some(&up), 1, &[9, 9, 9, 1]), expected);
 
         let down = |select: &str| {
-            behavior(json!({
-                "scaleUp": { "policies": [policy("Pods", 4, 15)] },
-                "scaleDown": { "policies": [policy("Pods", 1, 15), policy("Percent", 50, 15)],
+            behavior_from_json(json!({
+                "scaleUp": { "policies": [policy_json("Pods", 4, 15)] },
+                "scaleDown": { "policies": [policy_json("Pods", 1, 15), policy_json("Percent", 50, 15)],
                     "selectPolicy": select, "stabilizationWindowSeconds": 0 },
             }))
         };
         let replicas = |select| -> Vec<i32> {
-            run(Some(&down(select)), 16, &[1, 1, 1])
+            simulate_scaling(Some(&down(select)), 16, &[1, 1, 1])
                 .into_iter()
                 .map(|(replicas, _)| replicas)
                 .collect()
@@ -287,9 +327,9 @@ mod tests {
 
     #[tokio::test]
     async fn windows_defer_to_earlier_recommendations() {
-        let rules = behavior(json!({
-            "scaleUp": { "policies": [policy("Percent", 900, 15)], "stabilizationWindowSeconds": 20 },
-            "scaleDown": { "policies": [policy("Percent", 100, 15)], "stabilizationWindowSeconds": 40 },
+        let rules = behavior_from_json(json!({
+            "scaleUp": { "policies": [policy_json("Percent", 900, 15)], "stabilizationWindowSeconds": 20 },
+            "scaleDown": { "policies": [policy_json("Percent", 100, 15)], "stabilizationWindowSeconds": 40 },
         }));
         let expected = [
             (2, "ScaleUpStabilized"),
@@ -298,6 +338,6 @@ mod tests {
             (5, "ScaleDownStabilized"),
             (3, "ScaleDownStabilized"),
         ];
-        assert_eq!(run(Some(&rules), 2, &[5, 7, 1, 3, 1]), expected);
+        assert_eq!(simulate_scaling(Some(&rules), 2, &[5, 7, 1, 3, 1]), expected);
     }
 }

@@ -25,8 +25,8 @@ pub(super) enum MetricError {
 }
 
 impl From<&str> for MetricError {
-    fn from(why: &str) -> Self {
-        Self::Unusable(why.to_owned())
+    fn from(message: &str) -> Self {
+        Self::Unusable(message.to_owned())
     }
 }
 

@@ -24,177 +24,200 @@ use tokio::sync::OnceCell;
 
 use super::error::FetchError;
 use super::error::MetricError::{self, Unusable};
-use super::replicas::{Reading, Readings};
+use super::replicas::{Reading, ReadingsByPod};
 use crate::framework::error::is_not_found;
-use crate::workloads::scale::Targets;
+use crate::workloads::scale::ScaleClient;
 
 /// Longest wait for a metrics API. One that hangs must not stop scaling by the others.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// Window of a custom metric that does not name one.
-const CUSTOM_WINDOW: Duration = Duration::from_secs(60);
+const DEFAULT_CUSTOM_METRIC_WINDOW: Duration = Duration::from_secs(60);
 /// Versions of the custom metrics API, which differ in fields that nothing here reads.
-const CUSTOM_VERSIONS: [&str; 2] = ["v1beta2", "v1beta1"];
+const CUSTOM_METRICS_API_VERSIONS: [&str; 2] = ["v1beta2", "v1beta1"];
 
 /// The measurement of one metric.
 #[derive(Debug, Clone, PartialEq)]
-pub(super) enum Measured {
+pub(super) enum Measurement {
     /// One value per pod.
-    PerPod(Readings),
+    PerPod(ReadingsByPod),
     /// One value in thousandths.
     Single(i64),
 }
 
 /// Reads the metrics of one autoscaler.
-pub(super) struct Source<'a> {
+pub(super) struct MetricsReader<'a> {
     /// Client of the API server.
     pub(super) client: &'a Client,
     /// Finds the resources of described objects.
-    pub(super) targets: &'a Targets,
+    pub(super) scale_client: &'a ScaleClient,
     /// The autoscaler's namespace.
     pub(super) namespace: &'a str,
     /// Label selector of the target's pods.
     pub(super) selector: &'a str,
 }
 
-impl Source<'_> {
+impl MetricsReader<'_> {
     /// Measures all metrics, in their order.
-    pub(super) async fn measure(&self, specs: &[MetricSpec]) -> Vec<Result<Measured, MetricError>> {
+    pub(super) async fn measure_all(
+        &self,
+        specs: &[MetricSpec],
+    ) -> Vec<Result<Measurement, MetricError>> {
         // One request for all resources: agents measure anew for each.
-        let usage = OnceCell::new();
-        join_all(specs.iter().map(|spec| self.measure_one(spec, &usage))).await
+        let pod_metrics = OnceCell::new();
+        join_all(specs.iter().map(|spec| self.measure_metric(spec, &pod_metrics))).await
     }
 
-    async fn measure_one(
+    async fn measure_metric(
         &self,
         spec: &MetricSpec,
-        usage: &OnceCell<Result<Vec<Value>, Arc<FetchError>>>,
-    ) -> Result<Measured, MetricError> {
-        let resource = async |resource: &str, container: Option<&str>| {
-            let items = usage.get_or_init(|| self.usage()).await.as_ref();
-            let items = items
+        pod_metrics: &OnceCell<Result<Vec<Value>, Arc<FetchError>>>,
+    ) -> Result<Measurement, MetricError> {
+        let measure_resource = async |resource: &str, container: Option<&str>| {
+            let fetched = pod_metrics.get_or_init(|| self.fetch_pod_metrics()).await.as_ref();
+            let items = fetched
                 .map_err(|error| MetricError::Resource(resource.to_owned(), Arc::clone(error)))?;
-            let readings = items.iter().filter_map(|pod| pod_reading(pod, resource, container));
-            Ok(Measured::PerPod(readings.collect()))
+            let readings = items.iter().filter_map(|pod| parse_pod_usage(pod, resource, container));
+            Ok(Measurement::PerPod(readings.collect()))
         };
         match spec {
-            MetricSpec { resource: Some(source), .. } => resource(&source.name, None).await,
+            MetricSpec { resource: Some(source), .. } => measure_resource(&source.name, None).await,
             MetricSpec { container_resource: Some(source), .. } => {
-                resource(&source.name, Some(&source.container)).await
+                measure_resource(&source.name, Some(&source.container)).await
             }
             MetricSpec { pods: Some(source), .. } => {
-                let items =
-                    self.custom(&["pods", "*"], &source.metric, Some(self.selector)).await?;
+                let items = self
+                    .fetch_custom_metric(&["pods", "*"], &source.metric, Some(self.selector))
+                    .await?;
                 let readings = items.iter().filter_map(|item| {
-                    let pod = item["describedObject"]["name"].as_str()?;
-                    Some((pod.to_owned(), reading(item, value_of(item)?, CUSTOM_WINDOW)))
+                    let pod_name = item["describedObject"]["name"].as_str()?;
+                    let value = metric_value_in_thousandths(item)?;
+                    let reading = reading_from_item(item, value, DEFAULT_CUSTOM_METRIC_WINDOW);
+                    Some((pod_name.to_owned(), reading))
                 });
-                Ok(Measured::PerPod(readings.collect()))
+                Ok(Measurement::PerPod(readings.collect()))
             }
             MetricSpec { object: Some(source), .. } => {
-                self.object(&source.described_object, &source.metric).await
+                self.measure_object_metric(&source.described_object, &source.metric).await
             }
-            MetricSpec { external: Some(source), .. } => self.external(&source.metric).await,
+            MetricSpec { external: Some(source), .. } => {
+                self.measure_external_metric(&source.metric).await
+            }
             _ => Err(Unusable(format!("unknown metric source type {:?}", spec.type_))),
         }
     }
 
     /// The PodMetrics of the target's pods.
-    async fn usage(&self) -> Result<Vec<Value>, Arc<FetchError>> {
+    async fn fetch_pod_metrics(&self) -> Result<Vec<Value>, Arc<FetchError>> {
         let group = ["apis", "metrics.k8s.io", "v1beta1"];
-        let path = path(&[&group[..], &["namespaces", self.namespace, "pods"]].concat());
+        let path = encode_url_path(&[&group[..], &["namespaces", self.namespace, "pods"]].concat());
         let query = [("labelSelector", self.selector.to_owned())];
-        items(self.client, "resource", &path, &query).await.map_err(Arc::new)
+        fetch_metric_items(self.client, "resource", &path, &query).await.map_err(Arc::new)
     }
 
-    async fn external(&self, metric: &MetricIdentifier) -> Result<Measured, MetricError> {
+    async fn measure_external_metric(
+        &self,
+        metric: &MetricIdentifier,
+    ) -> Result<Measurement, MetricError> {
         let group = ["apis", "external.metrics.k8s.io", "v1beta1"];
-        let path = path(&[&group[..], &["namespaces", self.namespace, &metric.name]].concat());
-        let query = [("labelSelector", text_of(metric.selector.as_ref())?)];
-        let items = items(self.client, "external", &path, &query).await.map_err(|error| {
+        let path =
+            encode_url_path(&[&group[..], &["namespaces", self.namespace, &metric.name]].concat());
+        let query = [("labelSelector", selector_to_string(metric.selector.as_ref())?)];
+        let fetched = fetch_metric_items(self.client, "external", &path, &query).await;
+        let items = fetched.map_err(|error| {
             MetricError::External(format!("{}/{}", self.namespace, metric.name), error)
         })?;
-        // An unreadable value is not zero, which would scale the target down.
-        let sum =
-            items.iter().try_fold(0_i64, |sum, item| Some(sum.saturating_add(value_of(item)?)));
-        sum.map(Measured::Single)
-            .ok_or_else(|| Unusable(format!("metric {} has no value", metric.name)))
+
+        let mut sum = 0_i64;
+        for item in &items {
+            // An unreadable value is an error. Counting it as zero would scale the target down.
+            let Some(value) = metric_value_in_thousandths(item) else {
+                return Err(Unusable(format!("metric {} has no value", metric.name)));
+            };
+            sum = sum.saturating_add(value);
+        }
+        Ok(Measurement::Single(sum))
     }
 
-    async fn object(
+    async fn measure_object_metric(
         &self,
         described: &CrossVersionObjectReference,
         metric: &MetricIdentifier,
-    ) -> Result<Measured, MetricError> {
+    ) -> Result<Measurement, MetricError> {
         let api_version = described.api_version.as_deref().unwrap_or_default();
         // A namespace is described from outside, and only the autoscaler's own.
         let items = if described.kind == "Namespace" && !api_version.contains('/') {
-            self.custom(&["metrics"], metric, None).await
+            self.fetch_custom_metric(&["metrics"], metric, None).await
         } else {
-            let resource = self.targets.resource(api_version, &described.kind).await?;
+            let resource =
+                self.scale_client.discover_resource(api_version, &described.kind).await?;
             let resource = match resource.group.as_str() {
                 "" => resource.plural,
                 group => format!("{}.{group}", resource.plural),
             };
-            self.custom(&[&resource, &described.name], metric, None).await
+            self.fetch_custom_metric(&[&resource, &described.name], metric, None).await
         };
         let items = items.map_err(|error| {
             let object = format!("{} {}/{}", described.kind, self.namespace, described.name);
             MetricError::OfObject(Box::new(error), object)
         })?;
-        let value = items.first().and_then(value_of);
-        value
-            .map(Measured::Single)
-            .ok_or_else(|| Unusable(format!("metric {} has no value", metric.name)))
+        match items.first().and_then(metric_value_in_thousandths) {
+            Some(value) => Ok(Measurement::Single(value)),
+            None => Err(Unusable(format!("metric {} has no value", metric.name))),
+        }
     }
 
     /// The values of a custom metric of an object, or of the pods that are selected.
-    async fn custom(
+    async fn fetch_custom_metric(
         &self,
-        object: &[&str],
+        object_path: &[&str],
         metric: &MetricIdentifier,
-        pods: Option<&str>,
+        pod_selector: Option<&str>,
     ) -> Result<Vec<Value>, MetricError> {
-        let mut query = vec![("metricLabelSelector", text_of(metric.selector.as_ref())?)];
-        query.extend(pods.map(|selector| ("labelSelector", selector.to_owned())));
-        let ask = async |version: &str| {
+        let mut query =
+            vec![("metricLabelSelector", selector_to_string(metric.selector.as_ref())?)];
+        query.extend(pod_selector.map(|selector| ("labelSelector", selector.to_owned())));
+        let fetch_version = async |version: &str| {
             let group = ["apis", "custom.metrics.k8s.io", version, "namespaces", self.namespace];
-            let path = path(&[&group[..], object, &[&metric.name]].concat());
-            items(self.client, "custom", &path, &query).await
+            let path = encode_url_path(&[&group[..], object_path, &[&metric.name]].concat());
+            fetch_metric_items(self.client, "custom", &path, &query).await
         };
-        let [newer, older] = CUSTOM_VERSIONS;
-        let items = match ask(newer).await {
+        let [newer, older] = CUSTOM_METRICS_API_VERSIONS;
+        let items = match fetch_version(newer).await {
             // The adapter may serve the other version only.
-            Err(FetchError::Request(_, error)) if is_not_found(&error) => ask(older).await,
-            answer => answer,
+            Err(FetchError::Request(_, error)) if is_not_found(&error) => {
+                fetch_version(older).await
+            }
+            result => result,
         };
         items.map_err(|error| MetricError::Custom(metric.name.clone(), error))
     }
 }
 
 /// The items of a list from one of the metrics APIs.
-async fn items(
+async fn fetch_metric_items(
     client: &Client,
     api: &'static str,
     path: &str,
     query: &[(&str, String)],
 ) -> Result<Vec<Value>, FetchError> {
     let mut uri = path.to_owned();
-    for (nth, (key, value)) in query.iter().filter(|(_, value)| !value.is_empty()).enumerate() {
-        let mark = if nth == 0 { '?' } else { '&' };
-        uri = format!("{uri}{mark}{key}={}", utf8_percent_encode(value, NON_ALPHANUMERIC));
+    let parameters = query.iter().filter(|(_, value)| !value.is_empty());
+    for (position, (key, value)) in parameters.enumerate() {
+        let separator = if position == 0 { '?' } else { '&' };
+        uri = format!("{uri}{separator}{key}={}", utf8_percent_encode(value, NON_ALPHANUMERIC));
     }
     let request = Request::get(uri).body(Vec::new());
     let request = request.map_err(|error| FetchError::Uri(api, error))?;
-    let answer = tokio::time::timeout(REQUEST_TIMEOUT, client.request(request)).await;
-    let answer = answer.map_err(|_| FetchError::Timeout(api))?;
-    let mut list: Value = answer.map_err(|error| FetchError::Request(api, error))?;
+    let response = tokio::time::timeout(REQUEST_TIMEOUT, client.request(request)).await;
+    let response = response.map_err(|_| FetchError::Timeout(api))?;
+    let mut list: Value = response.map_err(|error| FetchError::Request(api, error))?;
     match list.place(&["items"]).take() {
         Value::Array(items) if !items.is_empty() => Ok(items),
         _ => Err(FetchError::Empty(api)),
     }
 }
 
-fn path(segments: &[&str]) -> String {
+fn encode_url_path(segments: &[&str]) -> String {
     let encoded = segments.iter().map(|segment| match *segment {
         "*" => "*".to_owned(),
         segment => utf8_percent_encode(segment, NON_ALPHANUMERIC).to_string().replace("%2E", "."),
@@ -202,7 +225,7 @@ fn path(segments: &[&str]) -> String {
     encoded.fold(String::new(), |path, segment| format!("{path}/{segment}"))
 }
 
-fn text_of(selector: Option<&Labels>) -> Result<String, MetricError> {
+fn selector_to_string(selector: Option<&Labels>) -> Result<String, MetricError> {
     let Some(selector) = selector else { return Ok(String::new()) };
     let selector =
         LabelSelector::from_object(selector).map_err(|error| Unusable(error.to_string()))?;
@@ -210,33 +233,40 @@ fn text_of(selector: Option<&Labels>) -> Result<String, MetricError> {
 }
 
 /// Name and usage of a pod, or of one of its containers.
-fn pod_reading(pod: &Value, resource: &str, container: Option<&str>) -> Option<(String, Reading)> {
+fn parse_pod_usage(
+    pod: &Value,
+    resource: &str,
+    container: Option<&str>,
+) -> Option<(String, Reading)> {
     let containers = pod["containers"].as_array().filter(|containers| !containers.is_empty())?;
-    let counted: Vec<&Value> =
-        containers.iter().filter(|one| container.is_none_or(|name| one["name"] == name)).collect();
+    let counted: Vec<&Value> = containers
+        .iter()
+        .filter(|entry| container.is_none_or(|name| entry["name"] == name))
+        .collect();
     if counted.is_empty() {
         return None;
     }
-    // Without one of its containers the usage of a pod is unknown.
-    let used = counted.iter().map(|one| thousandths(&one["usage"][resource]));
-    let used = used.sum::<Option<i64>>()?;
+    // If the usage of one container is unknown, the usage of the whole pod is unknown.
+    let usages = counted.iter().map(|entry| parse_thousandths(&entry["usage"][resource]));
+    let total_usage = usages.sum::<Option<i64>>()?;
     let name = pod["metadata"]["name"].as_str()?;
-    Some((name.to_owned(), reading(pod, used, Duration::ZERO)))
+    Some((name.to_owned(), reading_from_item(pod, total_usage, Duration::ZERO)))
 }
 
-fn reading(item: &Value, value: i64, window: Duration) -> Reading {
+fn reading_from_item(item: &Value, value: i64, default_window: Duration) -> Reading {
     let seconds = item["window"].as_str().and_then(duration_seconds);
     let seconds = seconds.or_else(|| item["windowSeconds"].as_i64());
-    let at = item["timestamp"].as_str().and_then(|at| at.parse().ok());
-    let window = seconds.map_or(window, crate::framework::meta::seconds);
-    Reading { value, at: at.unwrap_or_else(crate::framework::meta::now), window }
+    let window = seconds.map_or(default_window, crate::framework::meta::seconds);
+    let timestamp = item["timestamp"].as_str().and_then(|text| text.parse().ok());
+    let measured_at = timestamp.unwrap_or_else(crate::framework::meta::now);
+    Reading { value, measured_at, window }
 }
 
-fn value_of(item: &Value) -> Option<i64> {
-    thousandths(&item["value"])
+fn metric_value_in_thousandths(item: &Value) -> Option<i64> {
+    parse_thousandths(&item["value"])
 }
 
-fn thousandths(quantity: &Value) -> Option<i64> {
+fn parse_thousandths(quantity: &Value) -> Option<i64> {
     let text = quantity.as_str().map_or_else(|| quantity.to_string(), str::to_owned);
     text.parse().ok().map(Quantity::millis)
 }
@@ -257,24 +287,24 @@ mod tests {
                 { "name": "log", "usage": { "cpu": "1500u" } },
             ],
         });
-        let used = |resource, container| Some(pod_reading(&pod, resource, container)?.1.value);
+        let used = |resource, container| Some(parse_pod_usage(&pod, resource, container)?.1.value);
         assert_eq!(used("cpu", None), Some(122));
         assert_eq!(used("cpu", Some("web")), Some(120));
         assert_eq!(used("memory", Some("web")), Some(2_048_000));
         assert_eq!((used("memory", None), used("cpu", Some("x"))), (None, None));
-        let (name, reading) = pod_reading(&pod, "cpu", None).unwrap();
+        let (name, reading) = parse_pod_usage(&pod, "cpu", None).unwrap();
         assert_eq!((name.as_str(), reading.window), ("web-1", Duration::from_secs(15)));
     }
 
     /// A server with these answers by path and query; others are not found.
-    fn server(answers: Value) -> Client {
+    fn client_with_responses(responses: Value) -> Client {
         let service = tower::service_fn(move |request: Request<kube::client::Body>| {
             let uri = request.uri().to_string();
-            let missing =
+            let not_found =
                 json!({ "status": "Failure", "reason": "NotFound", "message": uri, "code": 404 });
-            let found = answers.get(&uri).cloned();
-            let code = if found.is_some() { 200 } else { 404 };
-            let body = found.unwrap_or(missing).to_string().into_bytes();
+            let known_body = responses.get(&uri).cloned();
+            let code = if known_body.is_some() { 200 } else { 404 };
+            let body = known_body.unwrap_or(not_found).to_string().into_bytes();
             let response = http::Response::builder().status(code);
             let response = response.body(kube::client::Body::from(body)).unwrap();
             std::future::ready(Ok::<_, std::convert::Infallible>(response))
@@ -287,7 +317,7 @@ mod tests {
         let list = |items: Value| json!({ "items": items });
         let pod = json!({ "describedObject": { "kind": "Pod", "name": "web-1" }, "value": "1500m",
             "timestamp": "2026-01-01T00:00:00Z", "windowSeconds": 30 });
-        let client = server(json!({
+        let client = client_with_responses(json!({
             "/apis/custom.metrics.k8s.io/v1beta2/namespaces/shop/pods/*/hits?metricLabelSelector=path%3Da&labelSelector=app%3Dweb":
                 list(json!([pod])),
             // An adapter that serves the older version only.
@@ -298,11 +328,14 @@ mod tests {
             "/api/v1": { "kind": "APIResourceList", "groupVersion": "v1", "resources": [
                 { "name": "services", "singularName": "service", "namespaced": true, "kind": "Service", "verbs": ["get"] }] },
         }));
-        let targets = Targets::new(client.clone());
-        let client = &client;
-        let targets = &targets;
-        let source = Source { client, targets, namespace: "shop", selector: "app=web" };
-        let metrics = |kind: &str| {
+        let scale_client = ScaleClient::new(client.clone());
+        let source = MetricsReader {
+            client: &client,
+            scale_client: &scale_client,
+            namespace: "shop",
+            selector: "app=web",
+        };
+        let object_metric = |kind: &str| {
             let described = json!({ "apiVersion": "v1", "kind": kind, "name": "web" });
             json!({ "type": "Object", "object": { "metric": { "name": "hits" },
                 "describedObject": described, "target": { "type": "Value" } } })
@@ -311,38 +344,40 @@ mod tests {
         let specs: Vec<MetricSpec> = typed(json!([
             { "type": "Pods", "pods": { "target": { "type": "AverageValue" },
                 "metric": { "name": "hits", "selector": { "matchLabels": { "path": "a" } } } } },
-            metrics("Service"), metrics("Namespace"), external("queue"), external("none"),
+            object_metric("Service"), object_metric("Namespace"), external("queue"), external("none"),
         ]));
-        let measured = source.measure(&specs).await;
-        let at = "2026-01-01T00:00:00Z".parse().unwrap();
-        let reading = Reading { value: 1500, at, window: Duration::from_secs(30) };
+        let measured = source.measure_all(&specs).await;
+        let measured_at = "2026-01-01T00:00:00Z".parse().unwrap();
+        let reading = Reading { value: 1500, measured_at, window: Duration::from_secs(30) };
         let expected = [
-            Measured::PerPod([("web-1".to_owned(), reading)].into()),
-            Measured::Single(7000),
-            Measured::Single(8000),
-            Measured::Single(5000),
+            Measurement::PerPod([("web-1".to_owned(), reading)].into()),
+            Measurement::Single(7000),
+            Measurement::Single(8000),
+            Measurement::Single(5000),
         ];
         for (measured, expected) in measured.iter().zip(expected) {
             assert_eq!(measured.as_ref().unwrap(), &expected);
         }
-        let refused = measured[4].as_ref().unwrap_err().to_string();
-        assert!(refused.starts_with("unable to get external metric shop/none: "), "{refused}");
+        let error = measured[4].as_ref().unwrap_err().to_string();
+        assert!(error.starts_with("unable to get external metric shop/none: "), "{error}");
     }
 
     #[test]
-    fn names_cannot_leave_their_place_in_the_path() {
+    fn special_characters_in_path_segments_are_encoded() {
         assert_eq!(
-            path(&["apis", "a.b.io", "pods", "*", "a/b?c"]),
+            encode_url_path(&["apis", "a.b.io", "pods", "*", "a/b?c"]),
             "/apis/a.b.io/pods/*/a%2Fb%3Fc"
         );
     }
 
     #[tokio::test(start_paused = true)]
     async fn an_adapter_that_hangs_is_an_error() {
-        type Answer = std::io::Result<http::Response<kube::client::Body>>;
-        let service =
-            tower::service_fn(|_: Request<kube::client::Body>| std::future::pending::<Answer>());
-        let refused = items(&Client::new(service, "default"), "external", "/", &[]).await;
-        assert!(refused.unwrap_err().to_string().ends_with("no answer in time"));
+        type ResponseResult = std::io::Result<http::Response<kube::client::Body>>;
+        let service = tower::service_fn(|_: Request<kube::client::Body>| {
+            std::future::pending::<ResponseResult>()
+        });
+        let result =
+            fetch_metric_items(&Client::new(service, "default"), "external", "/", &[]).await;
+        assert!(result.unwrap_err().to_string().ends_with("no answer in time"));
     }
 }

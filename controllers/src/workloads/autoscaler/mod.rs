@@ -32,9 +32,11 @@ use skiff_api::selector::LabelSelector;
 use skiff_api::shape::equal;
 use tokio::time::Instant;
 
-use self::behavior::History;
-use self::metrics::Source;
-use self::plan::{Need, Now, Plan, need, replicas_of};
+use self::behavior::ScalingHistory;
+use self::metrics::MetricsReader;
+use self::plan::{
+    AutoscalerPlan, BoundsDecision, CurrentTime, check_replica_bounds, spec_replicas,
+};
 use crate::framework::context::Context;
 use crate::framework::error::Error;
 use crate::framework::events::Notice;
@@ -42,25 +44,25 @@ use crate::framework::events::Severity::Normal;
 use crate::framework::meta::{self, Key};
 use crate::framework::queue::Queue;
 use crate::framework::runner::{Controller, Next};
-use crate::workloads::scale::Targets;
+use crate::workloads::scale::ScaleClient;
 
 const COMPONENT: &str = "horizontal-pod-autoscaler";
 
 /// Time between two looks at the metrics.
 const SYNC_PERIOD: Duration = Duration::from_secs(15);
 /// The same while the target is starting and has no metrics yet.
-const EARLY_PERIOD: Duration = Duration::from_secs(5);
+const STARTUP_SYNC_PERIOD: Duration = Duration::from_secs(5);
 
 /// The HorizontalPodAutoscaler controller.
 pub(crate) struct Autoscalers {
     context: Context,
-    targets: Targets,
-    memories: Mutex<HashMap<Key, Memory>>,
+    scale_client: ScaleClient,
+    states: Mutex<HashMap<Key, AutoscalerState>>,
 }
 
 /// Knowledge about an autoscaler that lasts from one pass to the next.
-struct Memory {
-    history: History,
+struct AutoscalerState {
+    history: ScalingHistory,
     /// Selector of its target's pods.
     selector: LabelSelector,
 }
@@ -71,13 +73,19 @@ impl Autoscalers {
         let queue = Queue::new();
         // A changed status is our own, and would queue the next pass at once.
         queue.watches(&context.caches.autoscalers, |old, new| {
-            let spec = |one: Option<&Arc<HorizontalPodAutoscaler>>| one.map(|one| one.spec.clone());
-            let changed = old.is_none() || spec(old) != spec(new);
-            new.or(old).filter(|_| changed).map(|one| Key::of(&one.metadata))
+            let old_spec = old.map(|autoscaler| &autoscaler.spec);
+            let new_spec = new.map(|autoscaler| &autoscaler.spec);
+            if old.is_some() && old_spec == new_spec {
+                return None;
+            }
+            new.or(old).map(|autoscaler| Key::of(&autoscaler.metadata))
         });
-        let targets = Targets::new(context.client.clone());
-        let memories = Mutex::default();
-        (Arc::new(Self { context: context.clone(), targets, memories }), queue)
+        let controller = Self {
+            context: context.clone(),
+            scale_client: ScaleClient::new(context.client.clone()),
+            states: Mutex::default(),
+        };
+        (Arc::new(controller), queue)
     }
 
     /// Measures, plans and scales.
@@ -86,116 +94,126 @@ impl Autoscalers {
         key: &Key,
         autoscaler: &HorizontalPodAutoscaler,
         spec: &HorizontalPodAutoscalerSpec,
-        plan: &mut Plan,
+        plan: &mut AutoscalerPlan,
     ) {
-        let scale = match self.targets.scale(&key.namespace, &spec.scale_target_ref).await {
+        let scale = match self.scale_client.get_scale(&key.namespace, &spec.scale_target_ref).await
+        {
             Ok(scale) => scale,
-            Err(error) => return plan.without_target(autoscaler, error.to_string()),
+            Err(error) => return plan.report_unreadable_scale(autoscaler, error.to_string()),
         };
         let message = "the HPA controller was able to get the target's current scale";
-        plan.condition("AbleToScale", true, "SucceededGetScale", message.into());
-        let current = replicas_of(&scale);
+        plan.set_condition("AbleToScale", true, "SucceededGetScale", message.into());
+        let current = spec_replicas(&scale);
         plan.status.current_replicas = Some(current);
-        match need(spec, current) {
-            Need::Rest => plan.rest(),
-            Need::Bound(replicas, reason) => plan.bound(current, replicas, reason),
-            Need::Metrics => self.follow_metrics(key, autoscaler, spec, &scale, plan).await,
+        match check_replica_bounds(spec, current) {
+            BoundsDecision::ScalingDisabled => plan.report_scaling_disabled(),
+            BoundsDecision::ScaleToBound(replicas, reason) => {
+                plan.plan_scale_to_bound(current, replicas, reason)
+            }
+            BoundsDecision::FollowMetrics => {
+                self.measure_and_plan(key, autoscaler, spec, &scale, plan).await
+            }
         }
         if let Some((replicas, reason)) = plan.rescale.take() {
-            self.rescale(key, spec, plan, current, replicas, &reason).await;
+            self.apply_rescale(key, spec, plan, current, replicas, &reason).await;
         }
     }
 
-    async fn follow_metrics(
+    async fn measure_and_plan(
         &self,
         key: &Key,
         autoscaler: &HorizontalPodAutoscaler,
         spec: &HorizontalPodAutoscalerSpec,
         scale: &Scale,
-        plan: &mut Plan,
+        plan: &mut AutoscalerPlan,
     ) {
         let selector = scale.status.as_ref().and_then(|status| status.selector.as_deref());
         let selector = selector.unwrap_or_default();
-        let pods = match self.select(key, selector, replicas_of(scale)) {
+        let pods = match self.select_target_pods(key, selector, spec_replicas(scale)) {
             Ok(pods) => pods,
-            Err((reason, message)) => return plan.inactive(reason, message),
+            Err((reason, message)) => return plan.report_scaling_inactive(reason, message),
         };
-        let client = &self.context.client;
-        let targets = &self.targets;
-        let source = Source { client, targets, namespace: &key.namespace, selector };
-        let measured = source.measure(spec.metrics.as_deref().unwrap_or_default()).await;
-        let now = Now { wall: meta::now(), steady: Instant::now() };
-        if let Some(memory) = self.memories.lock().get_mut(key) {
-            plan.with_metrics(autoscaler, scale, &pods, measured, &mut memory.history, now);
+        let reader = MetricsReader {
+            client: &self.context.client,
+            scale_client: &self.scale_client,
+            namespace: &key.namespace,
+            selector,
+        };
+        let metric_specs = spec.metrics.as_deref().unwrap_or_default();
+        let measurements = reader.measure_all(metric_specs).await;
+        let now = CurrentTime { wall: meta::now(), monotonic: Instant::now() };
+        if let Some(state) = self.states.lock().get_mut(key) {
+            plan.plan_from_metrics(autoscaler, scale, &pods, measurements, &mut state.history, now);
         }
     }
 
     /// The target's pods. No other autoscaler may scale them.
-    fn select(
+    fn select_target_pods(
         &self,
         key: &Key,
-        text: &str,
+        selector_text: &str,
         current: i32,
     ) -> Result<Vec<Arc<Pod>>, (&'static str, String)> {
-        if text.is_empty() {
+        if selector_text.is_empty() {
             let message = "the HPA target's scale is missing a selector";
             return Err(("InvalidSelector", message.into()));
         }
-        let selector = LabelSelector::parse(text).map_err(|error| {
+        let selector = LabelSelector::parse(selector_text).map_err(|error| {
             let message = "couldn't convert selector into a corresponding internal selector object";
             ("InvalidSelector", format!("{message}: {error}"))
         })?;
         let mut pods = self.context.caches.pods.in_namespace(&key.namespace);
         pods.retain(|pod| selector.matches_labels(pod.metadata.labels.as_ref()));
 
-        let mut memories = self.memories.lock();
-        let history = || History::new(current, Instant::now());
-        let memory = memories
-            .entry(key.clone())
-            .or_insert_with(|| Memory { history: history(), selector: selector.clone() });
-        memory.selector = selector;
-        let shares = |(other, memory): &(&Key, &Memory)| {
-            other.namespace == key.namespace
-                && *other != key
-                && pods
-                    .iter()
-                    .any(|pod| memory.selector.matches_labels(pod.metadata.labels.as_ref()))
+        let mut states = self.states.lock();
+        let state = states.entry(key.clone()).or_insert_with(|| AutoscalerState {
+            history: ScalingHistory::new(current, Instant::now()),
+            selector: selector.clone(),
+        });
+        state.selector = selector;
+
+        // Two autoscalers that scale the same pods would work against each other.
+        let selects_same_pod = |other_state: &AutoscalerState| {
+            pods.iter().any(|pod| other_state.selector.matches_labels(pod.metadata.labels.as_ref()))
         };
-        if let Some((other, _)) = memories.iter().find(shares) {
+        let conflicting = states.iter().find(|&(other, other_state)| {
+            other.namespace == key.namespace && other != key && selects_same_pod(other_state)
+        });
+        if let Some((other, _)) = conflicting {
             return Err((
                 reasons::AMBIGUOUS_SELECTOR,
                 format!(
-                    "pods by selector {text} are controlled by more than one HPA (e.g. [{key} {other}])"
+                    "pods by selector {selector_text} are controlled by more than one HPA (e.g. [{key} {other}])"
                 ),
             ));
         }
-        drop(memories);
+        drop(states);
         Ok(pods)
     }
 
-    async fn rescale(
+    async fn apply_rescale(
         &self,
         key: &Key,
         spec: &HorizontalPodAutoscalerSpec,
-        plan: &mut Plan,
+        plan: &mut AutoscalerPlan,
         current: i32,
         replicas: i32,
         reason: &str,
     ) {
         let target = &spec.scale_target_ref;
-        if let Err(error) = self.targets.rescale(&key.namespace, target, replicas).await {
+        if let Err(error) = self.scale_client.set_replicas(&key.namespace, target, replicas).await {
             let message =
                 format!("the HPA controller was unable to update the target scale: {error}");
-            plan.condition("AbleToScale", false, "FailedUpdateScale", message);
+            plan.set_condition("AbleToScale", false, "FailedUpdateScale", message);
             let message = format!("New size: {replicas}; reason: {reason}; error: {error}");
-            return plan.warn("FailedRescale", message);
+            return plan.add_warning_event("FailedRescale", message);
         }
-        if let Some(memory) = self.memories.lock().get_mut(key) {
-            memory.history.changed(current, replicas, Instant::now());
+        if let Some(state) = self.states.lock().get_mut(key) {
+            state.history.record_change(current, replicas, Instant::now());
         }
         let message =
             format!("the HPA controller was able to update the target scale to {replicas}");
-        plan.condition("AbleToScale", true, "SucceededRescale", message);
+        plan.set_condition("AbleToScale", true, "SucceededRescale", message);
         plan.status.last_scale_time = Some(meta::time(meta::now()));
         let message = format!("New size: {replicas}; reason: {reason}");
         plan.notices.push(Notice::new(Normal, "SuccessfulRescale", message));
@@ -208,22 +226,24 @@ impl Controller for Autoscalers {
 
     async fn pass(&self, key: &Key) -> Result<Next, Error> {
         let Some(autoscaler) = self.context.caches.autoscalers.get(key) else {
-            self.memories.lock().remove(key);
+            self.states.lock().remove(key);
             return Ok(Next::OnChange);
         };
         let Some(spec) = &autoscaler.spec else { return Ok(Next::OnChange) };
-        let mut plan = Plan::new(&autoscaler, meta::now());
+        let mut plan = AutoscalerPlan::new(&autoscaler, meta::now());
         self.reconcile(key, &autoscaler, spec, &mut plan).await;
 
-        let next = if plan.is_early { EARLY_PERIOD } else { SYNC_PERIOD };
+        let next_pass_in = if plan.is_starting_up { STARTUP_SYNC_PERIOD } else { SYNC_PERIOD };
         for Notice { severity, reason, message } in plan.notices {
-            self.context.record(COMPONENT, &*autoscaler, severity, reason, message);
+            self.context.record_event(COMPONENT, &*autoscaler, severity, reason, message);
         }
-        if !autoscaler.status.as_ref().is_some_and(|status| equal(status, &plan.status)) {
+        let is_status_unchanged =
+            autoscaler.status.as_ref().is_some_and(|status| equal(status, &plan.status));
+        if !is_status_unchanged {
             let update =
                 HorizontalPodAutoscaler { status: Some(plan.status), ..(*autoscaler).clone() };
             self.context.write_status("autoscaler", key, &update).await?;
         }
-        Ok(Next::After(next))
+        Ok(Next::After(next_pass_in))
     }
 }

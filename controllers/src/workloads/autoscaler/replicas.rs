@@ -18,9 +18,9 @@ use super::error::MetricError::{self, Unusable};
 use crate::framework::{meta, pods};
 
 /// Time after its start in which the CPU usage of a pod may come from its start.
-const CPU_INITIALIZATION: Duration = Duration::from_secs(300);
+const CPU_INITIALIZATION_PERIOD: Duration = Duration::from_secs(300);
 /// Time after its start in which a pod that is not ready has never been ready.
-const INITIAL_READINESS: Duration = Duration::from_secs(30);
+const INITIAL_READINESS_DELAY: Duration = Duration::from_secs(30);
 
 /// Deviations from the target that change nothing, as parts of one.
 #[derive(Debug, Clone, Copy)]
@@ -32,20 +32,20 @@ pub(super) struct Tolerance {
 }
 
 impl Tolerance {
-    fn allows(self, ratio: f64) -> bool {
+    fn tolerates_ratio(self, ratio: f64) -> bool {
         (1.0 - self.down..=1.0 + self.up).contains(&ratio)
     }
 }
 
 /// The scaled object.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Workload<'a> {
+pub(super) struct ScaledWorkload<'a> {
     /// Its pods, ended ones too.
     pub(super) pods: &'a [Arc<Pod>],
     /// `spec.replicas` of its scale.
     pub(super) replicas: i32,
     /// `status.replicas` of its scale.
-    pub(super) observed: i32,
+    pub(super) observed_replicas: i32,
     /// Deviations from a target that change nothing.
     pub(super) tolerance: Tolerance,
     pub(super) now: Timestamp,
@@ -57,17 +57,17 @@ pub(super) struct Reading {
     /// The usage in thousandths.
     pub(super) value: i64,
     /// When it was measured.
-    pub(super) at: Timestamp,
+    pub(super) measured_at: Timestamp,
     /// The time before `at` over which it is the mean.
     pub(super) window: Duration,
 }
 
 /// Readings by the name of their pod.
-pub(super) type Readings = HashMap<String, Reading>;
+pub(super) type ReadingsByPod = HashMap<String, Reading>;
 
 /// The target of a metric that is measured per pod, in thousandths.
 #[derive(Debug)]
-pub(super) enum Goal<'a> {
+pub(super) enum PerPodTarget<'a> {
     /// The mean usage.
     Average(i64),
     /// The usage in percent of the pods' requests, and these by the pod's name.
@@ -76,7 +76,7 @@ pub(super) enum Goal<'a> {
 
 /// The usage of the pods that have a reading and are ready.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub(super) struct Usage {
+pub(super) struct CombinedUsage {
     /// Usage divided by the target.
     ratio: f64,
     /// Usage in percent of the requests, if the target is.
@@ -85,32 +85,36 @@ pub(super) struct Usage {
     pub(super) average: i64,
 }
 
-impl Goal<'_> {
-    fn usage(&self, used: &BTreeMap<&str, i64>) -> Result<Usage, MetricError> {
-        let total: f64 = used.values().map(|value| *value as f64).sum();
-        let average = (total / used.len() as f64).trunc();
+impl PerPodTarget<'_> {
+    fn compare_with_usage(
+        &self,
+        usage_by_pod: &BTreeMap<&str, i64>,
+    ) -> Result<CombinedUsage, MetricError> {
+        let total: f64 = usage_by_pod.values().map(|value| *value as f64).sum();
+        let average = (total / usage_by_pod.len() as f64).trunc();
         let (ratio, percent) = match self {
-            Self::Average(goal) => (average / *goal as f64, None),
-            Self::Utilization(goal, requests) => {
-                let requests = used.keys().filter_map(|pod| requests.get(pod));
+            Self::Average(target_average) => (average / *target_average as f64, None),
+            Self::Utilization(target_percent, requests) => {
+                let requests = usage_by_pod.keys().filter_map(|pod| requests.get(pod));
                 let requested: f64 = requests.map(|request| *request as f64).sum();
                 if requested <= 0.0 {
                     return Err("no metrics returned matched known pods".into());
                 }
                 let percent = (total * 100.0 / requested).trunc();
-                (percent / f64::from(*goal), Some(percent as i32))
+                (percent / f64::from(*target_percent), Some(percent as i32))
             }
         };
-        Ok(Usage { ratio, percent, average: average as i64 })
+        Ok(CombinedUsage { ratio, percent, average: average as i64 })
     }
 
     /// The usage of a pod that needs no change.
-    fn of_pod(&self, pod: &str) -> i64 {
+    fn assumed_full_usage(&self, pod: &str) -> i64 {
         match self {
-            Self::Average(goal) => *goal,
-            Self::Utilization(goal, requests) => {
+            Self::Average(target_average) => *target_average,
+            Self::Utilization(target_percent, requests) => {
                 let request = requests.get(pod).copied().unwrap_or(0) as f64;
-                (request * f64::from((*goal).max(100)) / 100.0) as i64
+                let percent = f64::from((*target_percent).max(100));
+                (request * percent / 100.0) as i64
             }
         }
     }
@@ -118,7 +122,7 @@ impl Goal<'_> {
 
 /// The part that a pod plays in the computation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum PodGroup {
+enum PodCategory {
     /// Its reading counts.
     Ready,
     /// It is starting: its reading does not count.
@@ -126,86 +130,123 @@ enum PodGroup {
     /// It has no reading.
     Unmeasured,
     /// It has failed or is being deleted.
-    Gone,
+    Ignored,
 }
 
-fn group_of(pod: &Pod, reading: Option<&Reading>, is_cpu: bool, now: Timestamp) -> PodGroup {
+fn categorize_pod(
+    pod: &Pod,
+    reading: Option<&Reading>,
+    is_cpu: bool,
+    now: Timestamp,
+) -> PodCategory {
     let phase = pods::phase(pod);
     if meta::is_deleting(&pod.metadata) || phase == "Failed" {
-        return PodGroup::Gone;
+        return PodCategory::Ignored;
     }
     if phase == "Pending" {
-        return PodGroup::Unready;
+        return PodCategory::Unready;
     }
-    let Some(reading) = reading else { return PodGroup::Unmeasured };
-    if is_cpu && is_starting(pod, reading, now) { PodGroup::Unready } else { PodGroup::Ready }
+    let Some(reading) = reading else { return PodCategory::Unmeasured };
+    if is_cpu && may_be_startup_usage(pod, reading, now) {
+        PodCategory::Unready
+    } else {
+        PodCategory::Ready
+    }
 }
 
 /// Whether the CPU usage may come from the pod's start rather than from its work.
-fn is_starting(pod: &Pod, reading: &Reading, now: Timestamp) -> bool {
-    let started = pod.status.as_ref().and_then(|status| status.start_time.as_ref());
-    let (Some(started), Some(ready)) = (started, pods::condition(pod, "Ready")) else {
+fn may_be_startup_usage(pod: &Pod, reading: &Reading, now: Timestamp) -> bool {
+    let Some(start_time) = pod.status.as_ref().and_then(|status| status.start_time.as_ref()) else {
         return true;
     };
-    let changed = ready.last_transition_time.as_ref().map_or(started.0, |time| time.0);
-    let unready = ready.status == "False";
-    if skiff_clock::later(started.0, CPU_INITIALIZATION) > now {
-        return unready || reading.at < skiff_clock::later(changed, reading.window);
+    let Some(ready) = pods::condition(pod, "Ready") else { return true };
+    let started_at = start_time.0;
+    let readiness_changed_at =
+        ready.last_transition_time.as_ref().map_or(started_at, |time| time.0);
+    let is_unready = ready.status == "False";
+
+    let is_initializing = skiff_clock::later(started_at, CPU_INITIALIZATION_PERIOD) > now;
+    if is_initializing {
+        // A reading counts only if its whole window lies after the pod became ready.
+        return is_unready
+            || reading.measured_at < skiff_clock::later(readiness_changed_at, reading.window);
     }
-    unready && skiff_clock::later(started.0, INITIAL_READINESS) > changed
+    // The reading of an older pod is ignored only if the pod has never been ready.
+    is_unready && skiff_clock::later(started_at, INITIAL_READINESS_DELAY) > readiness_changed_at
 }
 
 /// The replicas for a metric that is measured per pod.
-pub(super) fn for_pods(
-    workload: Workload<'_>,
-    readings: &Readings,
-    goal: &Goal<'_>,
+pub(super) fn replicas_for_per_pod_metric(
+    workload: ScaledWorkload<'_>,
+    readings: &ReadingsByPod,
+    target: &PerPodTarget<'_>,
     is_cpu: bool,
-) -> Result<(i32, Usage), MetricError> {
+) -> Result<(i32, CombinedUsage), MetricError> {
     if workload.pods.is_empty() {
         return Err("no pods returned by selector while calculating replica count".into());
     }
-    let mut used: BTreeMap<&str, i64> = BTreeMap::new();
-    let mut unready = Vec::new();
-    let mut unmeasured = Vec::new();
+    let mut usage_by_pod: BTreeMap<&str, i64> = BTreeMap::new();
+    let mut unready_pods = Vec::new();
+    let mut unmeasured_pods = Vec::new();
     for pod in workload.pods {
         let name = meta::name(&pod.metadata);
         let reading = readings.get(name);
-        match (group_of(pod, reading, is_cpu, workload.now), reading) {
-            (PodGroup::Ready, Some(reading)) => drop(used.insert(name, reading.value)),
-            (PodGroup::Unready, _) => unready.push(name),
-            (PodGroup::Unmeasured, _) => unmeasured.push(name),
+        match (categorize_pod(pod, reading, is_cpu, workload.now), reading) {
+            (PodCategory::Ready, Some(reading)) => {
+                usage_by_pod.insert(name, reading.value);
+            }
+            (PodCategory::Unready, _) => unready_pods.push(name),
+            (PodCategory::Unmeasured, _) => unmeasured_pods.push(name),
             _ => {}
         }
     }
-    if used.is_empty() {
+    if usage_by_pod.is_empty() {
         return Err("did not receive metrics for targeted pods (pods might be unready)".into());
     }
-    let usage = goal.usage(&used)?;
-    let grows = usage.ratio > 1.0;
-    if unmeasured.is_empty() && (unready.is_empty() || !grows) {
-        let replicas = round_up(usage.ratio * used.len() as f64);
-        let stays = workload.tolerance.allows(usage.ratio);
-        return Ok((if stays { workload.replicas } else { replicas }, usage));
+    let usage = target.compare_with_usage(&usage_by_pod)?;
+    let scales_up = usage.ratio > 1.0;
+    let scales_down = usage.ratio < 1.0;
+
+    // In the simple case, no pod needs an assumed usage.
+    if unmeasured_pods.is_empty() && (unready_pods.is_empty() || !scales_up) {
+        if workload.tolerance.tolerates_ratio(usage.ratio) {
+            return Ok((workload.replicas, usage));
+        }
+        let replicas = round_up(usage.ratio * usage_by_pod.len() as f64);
+        return Ok((replicas, usage));
     }
-    if usage.ratio < 1.0 {
-        used.extend(unmeasured.iter().map(|pod| (*pod, goal.of_pod(pod))));
-    } else if grows {
-        used.extend(unmeasured.iter().chain(&unready).map(|pod| (*pod, 0)));
+
+    // For the pods without a usable reading, assume the usage that makes the change smaller.
+    if scales_down {
+        usage_by_pod
+            .extend(unmeasured_pods.iter().map(|pod| (*pod, target.assumed_full_usage(pod))));
+    } else if scales_up {
+        let idle_pods = unmeasured_pods.iter().chain(&unready_pods);
+        usage_by_pod.extend(idle_pods.map(|pod| (*pod, 0)));
     }
-    let damped = goal.usage(&used)?.ratio;
-    let replicas = round_up(damped * used.len() as f64);
-    // The pods without a reading may not turn the direction.
-    let turns = (usage.ratio < 1.0 && (damped > 1.0 || replicas > workload.replicas))
-        || (grows && (damped < 1.0 || replicas < workload.replicas));
-    let stays = turns || workload.tolerance.allows(damped);
-    Ok((if stays { workload.replicas } else { replicas }, usage))
+    let adjusted_ratio = target.compare_with_usage(&usage_by_pod)?.ratio;
+    let replicas = round_up(adjusted_ratio * usage_by_pod.len() as f64);
+
+    // The assumed usage must not reverse the direction of the change.
+    let reverses_scale_down = scales_down && (adjusted_ratio > 1.0 || replicas > workload.replicas);
+    let reverses_scale_up = scales_up && (adjusted_ratio < 1.0 || replicas < workload.replicas);
+    if reverses_scale_down
+        || reverses_scale_up
+        || workload.tolerance.tolerates_ratio(adjusted_ratio)
+    {
+        return Ok((workload.replicas, usage));
+    }
+    Ok((replicas, usage))
 }
 
 /// The replicas for a metric that is one number, whose target is a number as well.
-pub(super) fn for_value(workload: Workload<'_>, value: i64, goal: i64) -> Result<i32, MetricError> {
-    let ratio = value as f64 / goal as f64;
-    if workload.tolerance.allows(ratio) {
+pub(super) fn replicas_for_value_target(
+    workload: ScaledWorkload<'_>,
+    value: i64,
+    target: i64,
+) -> Result<i32, MetricError> {
+    let ratio = value as f64 / target as f64;
+    if workload.tolerance.tolerates_ratio(ratio) {
         return Ok(workload.replicas);
     }
     if workload.pods.is_empty() {
@@ -214,58 +255,88 @@ pub(super) fn for_value(workload: Workload<'_>, value: i64, goal: i64) -> Result
             .into());
     }
     let is_ready = |pod: &&Arc<Pod>| pods::phase(pod) == "Running" && pods::is_ready(pod);
-    Ok(round_up(ratio * workload.pods.iter().filter(is_ready).count() as f64))
+    let ready_pods = workload.pods.iter().filter(is_ready).count();
+    Ok(round_up(ratio * ready_pods as f64))
 }
 
 /// The replicas for a metric that is one number, whose target is a share per pod; and
 /// the present share.
-pub(super) fn for_share(workload: Workload<'_>, value: i64, goal: i64) -> (i32, i64) {
+pub(super) fn replicas_for_average_value_target(
+    workload: ScaledWorkload<'_>,
+    value: i64,
+    target: i64,
+) -> (i32, i64) {
     let value = value as f64;
-    let observed = f64::from(workload.observed.max(1));
-    let stays = workload.tolerance.allows(value / (goal as f64 * observed));
-    let replicas = if stays { workload.observed.max(1) } else { round_up(value / goal as f64) };
-    (replicas, (value / observed).ceil() as i64)
+    let observed_replicas = workload.observed_replicas.max(1);
+    let ratio = value / (target as f64 * f64::from(observed_replicas));
+    let replicas = if workload.tolerance.tolerates_ratio(ratio) {
+        observed_replicas
+    } else {
+        round_up(value / target as f64)
+    };
+    let value_per_pod = (value / f64::from(observed_replicas)).ceil() as i64;
+    (replicas, value_per_pod)
 }
 
 /// The requests of the pods, or of one container of each, in thousandths.
-pub(super) fn requests<'a>(
+pub(super) fn resource_requests_by_pod<'a>(
     pods: &'a [Arc<Pod>],
     resource: &str,
     container: Option<&str>,
 ) -> Result<HashMap<&'a str, i64>, MetricError> {
     pods.iter()
-        .map(|pod| Ok((meta::name(&pod.metadata), request(pod, resource, container)?)))
+        .map(|pod| Ok((meta::name(&pod.metadata), pod_resource_request(pod, resource, container)?)))
         .collect()
 }
 
-fn request(pod: &Pod, resource: &str, container: Option<&str>) -> Result<i64, MetricError> {
+fn pod_resource_request(
+    pod: &Pod,
+    resource: &str,
+    container: Option<&str>,
+) -> Result<i64, MetricError> {
     type Requests = BTreeMap<String, Quantity>;
     let name = meta::name(&pod.metadata);
-    let amount =
-        |requests: Option<&Requests>| Some(parse_quantity(requests?.get(resource)?)?.millis());
+    let amount_in = |requests: Option<&Requests>| {
+        let quantity = requests?.get(resource)?;
+        Some(parse_quantity(quantity)?.millis())
+    };
     let Some(spec) = &pod.spec else { return Ok(0) };
-    let whole = spec.resources.as_ref().and_then(|resources| resources.requests.as_ref());
-    if let (None, Some(amount)) = (container, amount(whole)) {
+    let pod_level_requests =
+        spec.resources.as_ref().and_then(|resources| resources.requests.as_ref());
+    if container.is_none()
+        && let Some(amount) = amount_in(pod_level_requests)
+    {
         return Ok(amount);
     }
-    // With requests of the whole pod, containers need none of their own.
-    let is_optional = container.is_none() && whole.is_some_and(|whole| !whole.is_empty());
-    let sidecars = spec.init_containers.iter().flatten().filter(|one| pods::is_sidecar(one));
-    let all = spec.containers.iter().chain(sidecars);
-    let counted: Vec<_> = all.filter(|one| container.is_none_or(|name| one.name == name)).collect();
-    if let (Some(container), true) = (container, counted.is_empty()) {
+    // If the pod has pod-level requests, its containers do not need to have requests.
+    let is_optional =
+        container.is_none() && pod_level_requests.is_some_and(|requests| !requests.is_empty());
+
+    let init_containers = spec.init_containers.iter().flatten();
+    let sidecars = init_containers.filter(|init_container| pods::is_sidecar(init_container));
+    let candidates = spec.containers.iter().chain(sidecars);
+    let counted_containers: Vec<_> = candidates
+        .filter(|candidate| container.is_none_or(|name| candidate.name == name))
+        .collect();
+    if let Some(container) = container
+        && counted_containers.is_empty()
+    {
         return Err(Unusable(format!("container {container} not found in Pod {name}")));
     }
+
     let mut total = 0_i64;
-    for one in counted {
-        let requests = one.resources.as_ref().and_then(|resources| resources.requests.as_ref());
-        let amount = amount(requests).or(is_optional.then_some(0)).ok_or_else(|| {
-            Unusable(format!(
-                "missing request for {resource} in container {} of Pod {name}",
-                one.name
-            ))
-        })?;
-        total = total.saturating_add(amount);
+    for counted in counted_containers {
+        let requests = counted.resources.as_ref().and_then(|resources| resources.requests.as_ref());
+        match amount_in(requests) {
+            Some(amount) => total = total.saturating_add(amount),
+            None if is_optional => {}
+            None => {
+                return Err(Unusable(format!(
+                    "missing request for {resource} in container {} of Pod {name}",
+                    counted.name
+                )));
+            }
+        }
     }
     if is_optional && total == 0 {
         return Err(Unusable(format!("missing pod-level request for {resource} in Pod {name}")));
@@ -289,7 +360,7 @@ mod tests {
     const TOLERANCE: Tolerance = Tolerance { down: 0.1, up: 0.1 };
 
     /// A pod that requests 100m of CPU and has been ready since second 0.
-    fn ready(name: &str) -> Pod {
+    fn ready_pod(name: &str) -> Pod {
         let mut pod = testing::ready_pod(name, at(0));
         pod.status.as_mut().unwrap().start_time = Some(meta::time(at(0)));
         pod.spec = typed(json!({ "containers": [
@@ -299,18 +370,25 @@ mod tests {
         pod
     }
 
-    fn pending(name: &str) -> Pod {
-        let mut pod = ready(name);
+    fn pending_pod(name: &str) -> Pod {
+        let mut pod = ready_pod(name);
         pod.status.as_mut().unwrap().phase = Some("Pending".into());
         pod
     }
 
-    fn workload(pods: &[Arc<Pod>], replicas: i32) -> Workload<'_> {
-        Workload { pods, replicas, observed: replicas, tolerance: TOLERANCE, now: at(1000) }
+    fn workload(pods: &[Arc<Pod>], replicas: i32) -> ScaledWorkload<'_> {
+        ScaledWorkload {
+            pods,
+            replicas,
+            observed_replicas: replicas,
+            tolerance: TOLERANCE,
+            now: at(1000),
+        }
     }
 
-    fn readings(values: &[i64]) -> Readings {
-        let reading = |value| Reading { value, at: at(990), window: Duration::from_secs(15) };
+    fn readings_by_pod(values: &[i64]) -> ReadingsByPod {
+        let reading =
+            |value| Reading { value, measured_at: at(990), window: Duration::from_secs(15) };
         values
             .iter()
             .enumerate()
@@ -320,11 +398,15 @@ mod tests {
 
     #[test]
     fn replicas_follow_the_usage_of_pods() {
-        let pods = |ready_: usize, pending_: usize| -> Vec<Arc<Pod>> {
+        let pods = |ready_count: usize, pending_count: usize| -> Vec<Arc<Pod>> {
             let name = |nth: usize| format!("web-{nth}");
-            (0..ready_ + pending_)
+            (0..ready_count + pending_count)
                 .map(|nth| {
-                    Arc::new(if nth < ready_ { ready(&name(nth)) } else { pending(&name(nth)) })
+                    Arc::new(if nth < ready_count {
+                        ready_pod(&name(nth))
+                    } else {
+                        pending_pod(&name(nth))
+                    })
                 })
                 .collect()
         };
@@ -340,89 +422,118 @@ mod tests {
             ("an unmeasured pod counts as idle when it grows", pods(3, 0), vec![200, 200], 8),
         ];
         for (name, pods, values, expected) in cases {
-            let goal = Goal::Utilization(50, requests(&pods, "cpu", None).unwrap());
+            let target = PerPodTarget::Utilization(
+                50,
+                resource_requests_by_pod(&pods, "cpu", None).unwrap(),
+            );
             let replicas = i32::try_from(pods.len()).unwrap();
-            let (proposed, _) =
-                for_pods(workload(&pods, replicas), &readings(&values), &goal, true).unwrap();
+            let (proposed, _) = replicas_for_per_pod_metric(
+                workload(&pods, replicas),
+                &readings_by_pod(&values),
+                &target,
+                true,
+            )
+            .unwrap();
             assert_eq!(proposed, expected, "{name}");
         }
     }
 
     #[test]
     fn usage_is_reported_for_the_measured_pods() {
-        let pods = [Arc::new(ready("web-0")), Arc::new(ready("web-1"))];
-        let goal = Goal::Utilization(50, requests(&pods, "cpu", None).unwrap());
-        let (_, usage) = for_pods(workload(&pods, 2), &readings(&[30, 61]), &goal, true).unwrap();
+        let pods = [Arc::new(ready_pod("web-0")), Arc::new(ready_pod("web-1"))];
+        let target =
+            PerPodTarget::Utilization(50, resource_requests_by_pod(&pods, "cpu", None).unwrap());
+        let (_, usage) = replicas_for_per_pod_metric(
+            workload(&pods, 2),
+            &readings_by_pod(&[30, 61]),
+            &target,
+            true,
+        )
+        .unwrap();
         assert_eq!((usage.percent, usage.average), (Some(45), 45));
-        let (replicas, usage) =
-            for_pods(workload(&pods, 2), &readings(&[30, 60]), &Goal::Average(15), false).unwrap();
+        let (replicas, usage) = replicas_for_per_pod_metric(
+            workload(&pods, 2),
+            &readings_by_pod(&[30, 60]),
+            &PerPodTarget::Average(15),
+            false,
+        )
+        .unwrap();
         assert_eq!((replicas, usage.percent, usage.average), (6, None, 45));
     }
 
     #[test]
     fn the_cpu_of_a_starting_pod_does_not_count() {
         let reading =
-            |second| Reading { value: 1, at: at(second), window: Duration::from_secs(15) };
-        let mut late = ready("web");
-        let ready_at = |pod: &mut Pod, status: &str, second| {
+            |second| Reading { value: 1, measured_at: at(second), window: Duration::from_secs(15) };
+        let mut ready_late = ready_pod("web");
+        let set_readiness = |pod: &mut Pod, status: &str, second| {
             let condition = &mut pod.status.as_mut().unwrap().conditions.as_mut().unwrap()[0];
             condition.status = status.into();
             condition.last_transition_time = Some(meta::time(at(second)));
         };
-        ready_at(&mut late, "True", 50);
-        let mut failing = late.clone();
-        let mut never = late.clone();
-        ready_at(&mut failing, "False", 600);
-        ready_at(&mut never, "False", 10);
+        set_readiness(&mut ready_late, "True", 50);
+        let mut failing = ready_late.clone();
+        let mut never_ready = ready_late.clone();
+        set_readiness(&mut failing, "False", 600);
+        set_readiness(&mut never_ready, "False", 10);
         let cases = [
-            ("measured while it started", &late, reading(60), 61, true),
-            ("measured since", &late, reading(65), 66, false),
-            ("running for long", &late, reading(60), 400, false),
+            ("measured while it started", &ready_late, reading(60), 61, true),
+            ("measured since", &ready_late, reading(65), 66, false),
+            ("running for long", &ready_late, reading(60), 400, false),
             ("it was ready before", &failing, reading(700), 700, false),
-            ("it has never been ready", &never, reading(700), 700, true),
+            ("it has never been ready", &never_ready, reading(700), 700, true),
         ];
         for (name, pod, reading, now, expected) in cases {
-            assert_eq!(is_starting(pod, &reading, at(now)), expected, "{name}");
+            assert_eq!(may_be_startup_usage(pod, &reading, at(now)), expected, "{name}");
         }
     }
 
     #[test]
     fn replicas_follow_a_single_number() {
         let pods: Vec<Arc<Pod>> =
-            (0..3).map(|nth| Arc::new(ready(&format!("web-{nth}")))).collect();
+            (0..3).map(|nth| Arc::new(ready_pod(&format!("web-{nth}")))).collect();
         for (value, by_value, by_share) in
             [(100, 3, 3), (200, 6, 6), (10, 1, 1), (i64::MAX, i32::MAX, i32::MAX)]
         {
-            assert_eq!(for_value(workload(&pods, 3), value, 100).unwrap(), by_value, "{value}");
-            assert_eq!(for_share(workload(&pods, 3), 3 * (value / 3), 33).0, by_share, "{value}");
+            assert_eq!(
+                replicas_for_value_target(workload(&pods, 3), value, 100).unwrap(),
+                by_value,
+                "{value}"
+            );
+            assert_eq!(
+                replicas_for_average_value_target(workload(&pods, 3), 3 * (value / 3), 33).0,
+                by_share,
+                "{value}"
+            );
         }
-        assert_eq!(for_share(workload(&pods, 0), 100, 10), (10, 100));
-        assert!(for_value(workload(&[], 3), 500, 100).is_err());
+        assert_eq!(replicas_for_average_value_target(workload(&pods, 0), 100, 10), (10, 100));
+        assert!(replicas_for_value_target(workload(&[], 3), 500, 100).is_err());
     }
 
     #[test]
     fn requests_are_needed_for_a_utilization() {
-        let pods = [Arc::new(ready("web-0"))];
-        assert_eq!(requests(&pods, "cpu", None).unwrap()["web-0"], 100);
-        assert_eq!(requests(&pods, "cpu", Some("log")).unwrap()["web-0"], 40);
-        let refused =
-            |resource, container| requests(&pods, resource, container).unwrap_err().to_string();
+        let pods = [Arc::new(ready_pod("web-0"))];
+        assert_eq!(resource_requests_by_pod(&pods, "cpu", None).unwrap()["web-0"], 100);
+        assert_eq!(resource_requests_by_pod(&pods, "cpu", Some("log")).unwrap()["web-0"], 40);
+        let error_for = |resource, container| {
+            resource_requests_by_pod(&pods, resource, container).unwrap_err().to_string()
+        };
         assert_eq!(
-            refused("memory", None),
+            error_for("memory", None),
             "missing request for memory in container web of Pod web-0"
         );
-        assert_eq!(refused("cpu", Some("x")), "container x not found in Pod web-0");
-        let mut whole = ready("web-0");
-        whole.spec.as_mut().unwrap().resources = typed(json!({ "requests": { "cpu": "1" } }));
-        assert_eq!(request(&whole, "cpu", None).unwrap(), 1000);
+        assert_eq!(error_for("cpu", Some("x")), "container x not found in Pod web-0");
+        let mut pod = ready_pod("web-0");
+        pod.spec.as_mut().unwrap().resources = typed(json!({ "requests": { "cpu": "1" } }));
+        assert_eq!(pod_resource_request(&pod, "cpu", None).unwrap(), 1000);
         assert!(
-            request(&whole, "memory", None)
+            pod_resource_request(&pod, "memory", None)
                 .unwrap_err()
                 .to_string()
                 .starts_with("missing pod-level")
         );
-        whole.spec.as_mut().unwrap().containers[0].resources =
+        pod.spec.as_mut().unwrap().containers[0].resources =
             typed(json!({ "requests": { "memory": "5" } }));
-        assert_eq!(request(&whole, "memory", None).unwrap(), 5000);
+        assert_eq!(pod_resource_request(&pod, "memory", None).unwrap(), 5000);
     }
 }

@@ -23,7 +23,7 @@ use skiff_api::reasons;
 use skiff_api::shape::equal;
 use skiff_client::Api;
 
-use self::plan::{Run, plan, record, run_of};
+use self::plan::{ScheduledRun, plan_cron_job, record_started_run, scheduled_time_of_job};
 use crate::framework::cache::Cache;
 use crate::framework::context::Context;
 use crate::framework::error::{
@@ -40,123 +40,147 @@ use crate::framework::runner::{Controller, Next};
 const COMPONENT: &str = "cronjob-controller";
 /// Annotation of a CronJob that keeps its entry of `Rescheduled` for the next leader. It goes
 /// after the next run, because tools such as Terraform report it as a difference.
-const RESCHEDULED_AT: &str = "skiff.dev/schedule-changed-at";
+const SCHEDULE_CHANGED_AT_ANNOTATION: &str = "skiff.dev/schedule-changed-at";
 
 pub(crate) struct CronJobs {
     context: Context,
     /// Writes to the CronJobs themselves.
-    own: Expectations<Key>,
+    cron_job_expectations: Expectations<Key>,
     /// Writes to the jobs of each CronJob.
-    jobs: Expectations<Key>,
-    rescheduled: Rescheduled,
+    job_expectations: Expectations<Key>,
+    schedule_change_times: ScheduleChangeTimes,
 }
 
 /// When a user last changed the schedule of each CronJob. Runs that the new schedule
 /// would have had before do not count as missed.
-type Rescheduled = Arc<Mutex<HashMap<Key, Timestamp>>>;
+type ScheduleChangeTimes = Arc<Mutex<HashMap<Key, Timestamp>>>;
 
 impl CronJobs {
     /// The controller and the queue that the caches feed.
     pub(crate) fn new(context: &Context) -> (Arc<Self>, Queue<Key>) {
         let queue = Queue::new();
         let caches = &context.caches;
-        let rescheduled = Rescheduled::default();
-        let changes = Arc::clone(&rescheduled);
+        let schedule_change_times = ScheduleChangeTimes::default();
+        let change_times = Arc::clone(&schedule_change_times);
         queue.watches(&caches.cron_jobs, move |old, new| {
             let key = new.or(old).map(|cron| Key::of(&cron.metadata));
             match (old, new, &key) {
-                (Some(old), Some(new), Some(key)) if schedule_of(old) != schedule_of(new) => {
-                    changes.lock().insert(key.clone(), meta::now());
+                (Some(old), Some(new), Some(key))
+                    if schedule_and_time_zone(old) != schedule_and_time_zone(new) =>
+                {
+                    change_times.lock().insert(key.clone(), meta::now());
                 }
                 // `kubectl replace` drops the annotation.
-                (Some(old), Some(new), Some(key)) if stored_change(new).is_none() => {
-                    if let Some(at) = stored_change(old) {
-                        changes.lock().entry(key.clone()).or_insert(at);
+                (Some(old), Some(new), Some(key)) if annotated_schedule_change(new).is_none() => {
+                    if let Some(changed_at) = annotated_schedule_change(old) {
+                        change_times.lock().entry(key.clone()).or_insert(changed_at);
                     }
                 }
-                (_, None, Some(key)) => drop(changes.lock().remove(key)),
+                (_, None, Some(key)) => {
+                    change_times.lock().remove(key);
+                }
                 _ => {}
             }
             key
         });
         queue.owns::<CronJob>(&caches.jobs);
-        let own = Expectations::new();
-        let jobs = Expectations::new();
-        (Arc::new(Self { context: context.clone(), own, jobs, rescheduled }), queue)
+        let controller = Self {
+            context: context.clone(),
+            cron_job_expectations: Expectations::new(),
+            job_expectations: Expectations::new(),
+            schedule_change_times,
+        };
+        (Arc::new(controller), queue)
     }
 
     /// The active jobs that the server has and the cache does not show yet.
-    async fn unseen_jobs(
+    async fn fetch_uncached_active_jobs(
         &self,
         key: &Key,
         cron: &CronJob,
-        seen: &[Arc<Job>],
+        cached_jobs: &[Arc<Job>],
     ) -> Result<Vec<Arc<Job>>, Error> {
         let active = cron.status.iter().flat_map(|status| status.active.iter().flatten());
-        let mut unseen = Vec::new();
+        let mut uncached_jobs = Vec::new();
         for reference in active {
-            if seen.iter().any(|job| job.metadata.uid == reference.uid) {
+            if cached_jobs.iter().any(|job| job.metadata.uid == reference.uid) {
                 continue;
             }
             let name = reference.name.as_deref().unwrap_or_default();
-            let job = self.job(key, name).await?;
-            unseen.extend(job.filter(|job| job.metadata.uid == reference.uid).map(Arc::new));
+            if let Some(job) = self.fetch_job(key, name).await?
+                && job.metadata.uid == reference.uid
+            {
+                uncached_jobs.push(Arc::new(job));
+            }
         }
-        Ok(unseen)
+        Ok(uncached_jobs)
     }
 
     /// The job of this name, from the server.
-    async fn job(&self, key: &Key, name: &str) -> Result<Option<Job>, Error> {
-        ignore_not_found(self.jobs_of(key).get(name).await)
+    async fn fetch_job(&self, key: &Key, name: &str) -> Result<Option<Job>, Error> {
+        ignore_not_found(self.job_api(key).get(name).await)
             .doing(|| format!("get job {}/{name}", key.namespace))
     }
 
-    fn jobs_of(&self, key: &Key) -> Api<Job> {
+    fn job_api(&self, key: &Key) -> Api<Job> {
         self.context.api_in(&key.namespace)
     }
 
     /// Creates the job of a run. Returns the job of the run, also if an earlier pass
     /// created it; `None` if another object has taken its name.
-    async fn start(&self, key: &Key, cron: &CronJob, run: &Run) -> Result<Option<Job>, Error> {
+    async fn ensure_job_for_run(
+        &self,
+        key: &Key,
+        cron: &CronJob,
+        run: &ScheduledRun,
+    ) -> Result<Option<Job>, Error> {
         let name = meta::name(&run.job.metadata);
-        let refused = match self.jobs_of(key).create(&PostParams::default(), &run.job).await {
+        let create_error = match self.job_api(key).create(&PostParams::default(), &run.job).await {
             Ok(job) => {
-                self.jobs.wrote(key, &job.metadata);
+                self.job_expectations.expect_write(key, &job.metadata);
                 let message = format!("Created job {name}");
-                self.context.record(COMPONENT, cron, Normal, reasons::SUCCESSFUL_CREATE, message);
+                self.context.record_event(
+                    COMPONENT,
+                    cron,
+                    Normal,
+                    reasons::SUCCESSFUL_CREATE,
+                    message,
+                );
                 return Ok(Some(job));
             }
             Err(err) if is_namespace_terminating(&err) => return Ok(None),
             Err(err) => err,
         };
-        if is_already_exists(&refused) {
+        if is_already_exists(&create_error) {
             let uid = meta::uid(&cron.metadata);
-            let job = self.job(key, name).await?;
+            let job = self.fetch_job(key, name).await?;
             if let Some(job) = job.filter(|job| meta::is_controlled_by(&job.metadata, uid)) {
                 return Ok(Some(job));
             }
         }
-        let message = format!("Error creating job: {}", chain(&refused));
-        self.context.record(COMPONENT, cron, Warning, reasons::FAILED_CREATE, message);
-        if is_already_exists(&refused) {
+        let message = format!("Error creating job: {}", chain(&create_error));
+        self.context.record_event(COMPONENT, cron, Warning, reasons::FAILED_CREATE, message);
+        if is_already_exists(&create_error) {
             return Ok(None);
         }
-        Err(refused).doing(|| format!("create job {}/{name}", key.namespace))
+        Err(create_error).doing(|| format!("create job {}/{name}", key.namespace))
     }
 
-    async fn delete(&self, key: &Key, cron: &CronJob, job: &Job) -> Result<(), Error> {
+    async fn delete_job(&self, key: &Key, cron: &CronJob, job: &Job) -> Result<(), Error> {
         let name = meta::name(&job.metadata);
         let uid = meta::uid(&job.metadata);
-        self.jobs.deleting(key, uid);
-        let params = DeleteParams::background().preconditions(meta::identity(&job.metadata));
-        let Err(err) = ignore_not_found(self.jobs_of(key).delete(name, &params).await) else {
+        self.job_expectations.expect_deletion(key, uid);
+        let params =
+            DeleteParams::background().preconditions(meta::same_uid_preconditions(&job.metadata));
+        let result = ignore_not_found(self.job_api(key).delete(name, &params).await);
+        let Err(err) = result else {
             let message = format!("Deleted job {name}");
-            self.context.record(COMPONENT, cron, Normal, "SuccessfulDelete", message);
+            self.context.record_event(COMPONENT, cron, Normal, "SuccessfulDelete", message);
             return Ok(());
         };
-        self.jobs.kept(key, uid);
+        self.job_expectations.cancel_expected_deletion(key, uid);
         let message = format!("Deleted job: {}", chain(&err));
-        self.context.record(COMPONENT, cron, Warning, "FailedDelete", message);
+        self.context.record_event(COMPONENT, cron, Warning, "FailedDelete", message);
         Err(err).doing(|| format!("delete job {}/{name}", key.namespace))
     }
 
@@ -165,23 +189,27 @@ impl CronJobs {
         key: &Key,
         cron: &CronJob,
         status: CronJobStatus,
-        rescheduled: Option<Timestamp>,
+        schedule_changed_at: Option<Timestamp>,
     ) -> Result<(), Error> {
         let last_run = status.last_schedule_time.as_ref().map(|time| time.0);
-        let rescheduled = rescheduled.filter(|at| Some(*at) > last_run);
-        if rescheduled == stored_change(cron)
-            && cron.status.as_ref().is_some_and(|known| equal(known, &status))
+        // The time of the schedule change is needed only until the next run has started.
+        let schedule_changed_at =
+            schedule_changed_at.filter(|changed_at| Some(*changed_at) > last_run);
+        if schedule_changed_at == annotated_schedule_change(cron)
+            && cron.status.as_ref().is_some_and(|stored| equal(stored, &status))
         {
             return Ok(());
         }
         let mut update = CronJob { status: Some(status), ..cron.clone() };
         let annotations = update.metadata.annotations.get_or_insert_default();
-        match rescheduled {
-            Some(at) => annotations.insert(RESCHEDULED_AT.into(), at.to_string()),
-            None => annotations.remove(RESCHEDULED_AT),
+        match schedule_changed_at {
+            Some(changed_at) => {
+                annotations.insert(SCHEDULE_CHANGED_AT_ANNOTATION.into(), changed_at.to_string())
+            }
+            None => annotations.remove(SCHEDULE_CHANGED_AT_ANNOTATION),
         };
         let updated = self.context.write_status("cronjob", key, &update).await?;
-        self.own.wrote(key, &updated.metadata);
+        self.cron_job_expectations.expect_write(key, &updated.metadata);
         Ok(())
     }
 }
@@ -192,68 +220,74 @@ impl Controller for CronJobs {
 
     async fn pass(&self, key: &Key) -> Result<Next, Error> {
         let caches = &self.context.caches;
-        let own = caches.cron_jobs.revision();
-        let observed = caches.jobs.revision();
+        let cron_job_revision = caches.cron_jobs.revision();
+        let job_revision = caches.jobs.revision();
         let Some(cron) = caches.cron_jobs.get(key) else {
-            self.own.forget(key);
-            self.jobs.forget(key);
+            self.cron_job_expectations.forget(key);
+            self.job_expectations.forget(key);
             return Ok(Next::OnChange);
         };
-        let mut jobs = caches.jobs.indexed(&pods::controlled_by(&cron.metadata));
-        let is_staying = |uid: &str| {
+        let mut jobs = caches.jobs.by_index_term(&pods::controlled_by_term(&cron.metadata));
+
+        // Wait until the caches show the writes of the previous pass.
+        let is_job_live = |uid: &str| {
             jobs.iter()
                 .any(|job| meta::uid(&job.metadata) == uid && !meta::is_deleting(&job.metadata))
         };
-        let wait = self.own.wait(key, own, |_| false);
-        if let Some(wait) = wait.or_else(|| self.jobs.wait(key, observed, is_staying)) {
+        if let Some(wait) =
+            self.cron_job_expectations.time_to_wait(key, cron_job_revision, |_| false)
+        {
             return Ok(Next::After(wait));
         }
-        let unseen = self.unseen_jobs(key, &cron, &jobs).await?;
-        jobs.extend(unseen);
+        if let Some(wait) = self.job_expectations.time_to_wait(key, job_revision, is_job_live) {
+            return Ok(Next::After(wait));
+        }
+        let uncached_jobs = self.fetch_uncached_active_jobs(key, &cron, &jobs).await?;
+        jobs.extend(uncached_jobs);
 
-        let rescheduled =
-            self.rescheduled.lock().get(key).copied().or_else(|| stored_change(&cron));
-        let mut plan = plan(&cron, &jobs, rescheduled, skiff_clock::now());
+        let remembered_change = self.schedule_change_times.lock().get(key).copied();
+        let schedule_changed_at = remembered_change.or_else(|| annotated_schedule_change(&cron));
+        let mut plan = plan_cron_job(&cron, &jobs, schedule_changed_at, skiff_clock::now());
         for job in &plan.replaced {
-            self.delete(key, &cron, job).await?;
+            self.delete_job(key, &cron, job).await?;
         }
         // The history is cleared even if the start fails: it may be what fills the quota.
-        let mut started = Ok(());
+        let mut start_result = Ok(());
         if let Some(run) = &plan.start {
-            match self.start(key, &cron, run).await {
-                Ok(Some(job)) => record(&mut plan.status, &job, run.at),
-                other => started = other.map(drop),
+            match self.ensure_job_for_run(key, &cron, run).await {
+                Ok(Some(job)) => record_started_run(&mut plan.status, &job, run.scheduled_at),
+                Ok(None) => {}
+                Err(error) => start_result = Err(error),
             }
         }
-        self.write_status(key, &cron, plan.status, rescheduled).await?;
+        self.write_status(key, &cron, plan.status, schedule_changed_at).await?;
         for Notice { severity, reason, message } in plan.notices {
-            self.context.record(COMPONENT, &*cron, severity, reason, message);
+            self.context.record_event(COMPONENT, &*cron, severity, reason, message);
         }
         for job in &plan.expired {
-            self.delete(key, &cron, job).await?;
+            self.delete_job(key, &cron, job).await?;
         }
-        started?;
-        Ok(plan.next.into())
+        start_result?;
+        Ok(plan.next_run_in.into())
     }
 }
 
 /// Whether the CronJob that started this job has recorded the run. Before that, the
 /// job must stay, or its run would start again.
-pub(crate) fn is_recorded(cron_jobs: &Cache<CronJob>, job: &Job) -> bool {
+pub(crate) fn is_run_recorded(cron_jobs: &Cache<CronJob>, job: &Job) -> bool {
     let Some(key) = meta::controller_key::<CronJob>(&job.metadata) else { return true };
     let cron = cron_jobs.get(&key);
     let cron = cron.filter(|cron| meta::is_controlled_by(&job.metadata, meta::uid(&cron.metadata)));
-    match (cron, run_of(&key.name, job)) {
-        (Some(cron), Some(at)) => plan::last_run(&cron).is_some_and(|last| at <= last),
-        _ => true,
-    }
+    let Some(cron) = cron else { return true };
+    let Some(scheduled_at) = scheduled_time_of_job(&key.name, job) else { return true };
+    plan::last_recorded_run(&cron).is_some_and(|last_run| scheduled_at <= last_run)
 }
 
-fn stored_change(cron: &CronJob) -> Option<Timestamp> {
-    meta::annotation(&cron.metadata, RESCHEDULED_AT)?.parse().ok()
+fn annotated_schedule_change(cron: &CronJob) -> Option<Timestamp> {
+    meta::annotation(&cron.metadata, SCHEDULE_CHANGED_AT_ANNOTATION)?.parse().ok()
 }
 
-fn schedule_of(cron: &CronJob) -> Option<(&str, Option<&str>)> {
+fn schedule_and_time_zone(cron: &CronJob) -> Option<(&str, Option<&str>)> {
     cron.spec.as_ref().map(|spec| (spec.schedule.as_str(), spec.time_zone.as_deref()))
 }
 
@@ -265,47 +299,55 @@ mod tests {
     use crate::testing::{self, typed};
 
     /// A CronJob of 1970 that has never run.
-    fn cron(schedule: &str) -> CronJob {
+    fn cron_job_with_schedule(schedule: &str) -> CronJob {
         let spec = json!({ "schedule": schedule, "failedJobsHistoryLimit": 0, "jobTemplate": {} });
         typed(json!({ "metadata": testing::meta("tick"), "spec": spec, "status": {} }))
     }
 
     #[tokio::test]
     async fn the_history_is_cleared_though_the_next_job_is_refused() {
-        let (client, asked) = testing::server([403, 404]);
+        let (client, requests) = testing::fake_server([403, 404]);
         let context = testing::context(client);
         let mut old = testing::meta("old");
         old.owner_references = Some(testing::controlled_by("CronJob", "uid-tick"));
         let status = json!({ "conditions": [{ "type": "Failed", "status": "True" }] });
         context.caches.jobs.apply(typed(json!({ "metadata": old, "status": status })));
-        context.caches.cron_jobs.apply(cron("@yearly"));
+        context.caches.cron_jobs.apply(cron_job_with_schedule("@yearly"));
         CronJobs::new(&context).0.pass(&Key::new("default", "tick")).await.unwrap_err();
-        assert_eq!(asked.lock()[1].0, "DELETE /apis/batch/v1/namespaces/default/jobs/old");
+        assert_eq!(requests.lock()[1].0, "DELETE /apis/batch/v1/namespaces/default/jobs/old");
     }
 
     #[tokio::test]
     async fn the_next_leader_knows_when_the_schedule_changed() {
-        let lead = async |versions: Vec<CronJob>| {
-            let (client, asked) = testing::server([200]);
+        let pass_as_new_leader = async |versions: Vec<CronJob>| {
+            let (client, requests) = testing::fake_server([200]);
             let context = testing::context(client);
             let (controller, _) = CronJobs::new(&context);
             versions.into_iter().for_each(|cron| context.caches.cron_jobs.apply(cron));
             controller.pass(&Key::new("default", "tick")).await.unwrap();
-            asked.lock().clone()
+            requests.lock().clone()
         };
-        let written = lead(vec![cron("@yearly"), cron("@every 24h")]).await;
+        let written = pass_as_new_leader(vec![
+            cron_job_with_schedule("@yearly"),
+            cron_job_with_schedule("@every 24h"),
+        ])
+        .await;
         let stored: CronJob = typed(written[0].1.clone());
-        assert!(lead(vec![stored.clone()]).await.is_empty());
+        assert!(pass_as_new_leader(vec![stored.clone()]).await.is_empty());
         assert_eq!(
-            lead(vec![stored.clone(), cron("@every 24h")]).await,
+            pass_as_new_leader(vec![stored.clone(), cron_job_with_schedule("@every 24h")]).await,
             written,
             "after a replacement"
         );
 
-        let mut ran = stored;
-        ran.status.as_mut().unwrap().last_schedule_time = Some(meta::time(meta::now()));
-        let cleared: CronJob = typed(lead(vec![ran.clone()]).await[0].1.clone());
-        assert_eq!(stored_change(&cleared), None, "after the next run");
-        assert!(lead(vec![ran, cleared]).await.is_empty(), "it does not come back");
+        let mut after_run = stored;
+        after_run.status.as_mut().unwrap().last_schedule_time = Some(meta::time(meta::now()));
+        let cleared: CronJob =
+            typed(pass_as_new_leader(vec![after_run.clone()]).await[0].1.clone());
+        assert_eq!(annotated_schedule_change(&cleared), None, "after the next run");
+        assert!(
+            pass_as_new_leader(vec![after_run, cleared]).await.is_empty(),
+            "it does not come back"
+        );
     }
 }

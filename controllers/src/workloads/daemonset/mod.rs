@@ -20,8 +20,8 @@ use skiff_api::node::taints;
 use skiff_api::shape::equal;
 use tokio::time::Instant;
 
-use self::placement::pin;
-use self::plan::{Plan, plan};
+use self::placement::pin_to_node;
+use self::plan::{DaemonSetPlan, plan_pods_and_status};
 use crate::framework::context::Context;
 use crate::framework::error::Error;
 use crate::framework::events::Severity::Warning;
@@ -30,28 +30,30 @@ use crate::framework::meta::{self, Key};
 use crate::framework::pods;
 use crate::framework::queue::Queue;
 use crate::framework::runner::{Controller, Next};
-use crate::workloads::backoff::Failures;
+use crate::workloads::backoff::PodFailures;
 use crate::workloads::claim::{apply_claim, plan_claim};
 use crate::workloads::pod_control::PodControl;
-use crate::workloads::revisions::{Newest, REVISION_LABEL, Revisions, Versioned};
+use crate::workloads::revisions::{
+    NewestRevision, REVISION_LABEL, RevisionControl, RevisionedWorkload,
+};
 
 const COMPONENT: &str = "daemonset-controller";
 /// Annotation in which the API server counts the templates of a set.
-const TEMPLATE_GENERATION: &str = "deprecated.daemonset.template.generation";
+const TEMPLATE_GENERATION_ANNOTATION: &str = "deprecated.daemonset.template.generation";
 /// Longest time until a failed pod is replaced.
-const LONGEST_BACKOFF: Duration = Duration::from_secs(15 * 60);
+const MAX_BACK_OFF: Duration = Duration::from_secs(15 * 60);
 
 /// Uid and generation of a set, and a node: a new template or a new node starts
 /// without a back-off.
-type Place = (String, i64, String);
+type BackOffKey = (String, i64, String);
 
 pub(crate) struct DaemonSets {
     context: Context,
     pods: PodControl,
     /// Writes to the sets themselves.
-    own: Expectations<Key>,
-    revisions: Revisions<DaemonSet>,
-    failures: Mutex<Failures<Place>>,
+    daemon_set_expectations: Expectations<Key>,
+    revisions: RevisionControl<DaemonSet>,
+    failures: Mutex<PodFailures<BackOffKey>>,
 }
 
 impl DaemonSets {
@@ -62,42 +64,56 @@ impl DaemonSets {
         queue.reconciles(&caches.daemon_sets);
         queue.owns::<DaemonSet>(&caches.pods);
         queue.owns::<DaemonSet>(&caches.controller_revisions);
-        queue.adopts(&caches.pods, &caches.daemon_sets, selects);
-        let sets = caches.daemon_sets.clone();
+        queue.adopts(&caches.pods, &caches.daemon_sets, selector_matches_pod);
+        let daemon_sets = caches.daemon_sets.clone();
         queue.watches(&caches.nodes, move |old, new| {
-            // Placement depends on labels and taints. Heartbeats queue nothing.
-            fn view(node: &Arc<Node>) -> impl PartialEq {
+            // Only the labels and taints of a node decide which DaemonSets run on it. Other
+            // changes, such as heartbeats, queue no pass.
+            fn labels_and_taints(node: &Arc<Node>) -> impl PartialEq {
                 (meta::labels(&node.metadata), taints(node))
             }
-            let concerned = if old.map(view) == new.map(view) { Vec::new() } else { sets.all() };
-            concerned.into_iter().map(|set| Key::of(&set.metadata)).collect::<Vec<_>>()
+            if old.map(labels_and_taints) == new.map(labels_and_taints) {
+                return Vec::new();
+            }
+            daemon_sets.all().into_iter().map(|set| Key::of(&set.metadata)).collect::<Vec<_>>()
         });
         let pods = PodControl::new(context, COMPONENT);
-        let own = Expectations::new();
-        let revisions = Revisions::new(context);
-        let failures = Mutex::new(Failures::new(LONGEST_BACKOFF));
-        (Arc::new(Self { context: context.clone(), pods, own, revisions, failures }), queue)
+        let daemon_set_expectations = Expectations::new();
+        let revisions = RevisionControl::new(context);
+        let failures = Mutex::new(PodFailures::new(MAX_BACK_OFF));
+        let context = context.clone();
+        let controller = Self { context, pods, daemon_set_expectations, revisions, failures };
+        (Arc::new(controller), queue)
     }
 
     /// Key under which the failures of the set's pod on a node are counted.
-    fn place(set: &DaemonSet, node: &str) -> Place {
+    fn back_off_key(set: &DaemonSet, node: &str) -> BackOffKey {
         let generation = set.metadata.generation.unwrap_or(0);
         (meta::uid(&set.metadata).to_owned(), generation, node.to_owned())
     }
 
-    async fn apply(&self, key: &Key, set: &DaemonSet, hash: &str, plan: Plan) -> Result<(), Error> {
-        let pods = self.pods.of(key, set);
-        for node in &plan.retried {
-            self.failures.lock().note(Self::place(set, node), Instant::now());
+    async fn apply_plan(
+        &self,
+        key: &Key,
+        set: &DaemonSet,
+        hash: &str,
+        plan: DaemonSetPlan,
+    ) -> Result<(), Error> {
+        let pods = self.pods.for_owner(key, set);
+        for node in &plan.retried_nodes {
+            self.failures.lock().record_replacement(Self::back_off_key(set, node), Instant::now());
             let message = format!("Deleting the failed pod on node {node}");
-            pods.report(Warning, "FailedDaemonPod", message);
+            pods.record_owner_event(Warning, "FailedDaemonPod", message);
         }
-        let deleted = pods.delete(&plan.delete).await;
-        let new: Vec<Pod> =
-            plan.create.iter().filter_map(|node| new_pod(key, set, hash, node)).collect();
+        let delete_result = pods.delete(&plan.delete).await;
+        let new_pods: Vec<Pod> = plan
+            .create
+            .iter()
+            .filter_map(|node| build_pod_for_node(key, set, hash, node))
+            .collect();
         // A failed deletion must not leave other nodes without a pod.
-        let created = pods.create(new).await;
-        deleted.and(created)
+        let create_result = pods.create(new_pods).await;
+        delete_result.and(create_result)
     }
 
     async fn write_status(
@@ -111,7 +127,7 @@ impl DaemonSets {
         }
         let update = DaemonSet { status: Some(desired), ..set.clone() };
         let updated = self.context.write_status("daemon set", key, &update).await?;
-        self.own.wrote(key, &updated.metadata);
+        self.daemon_set_expectations.expect_write(key, &updated.metadata);
         Ok(())
     }
 }
@@ -122,67 +138,83 @@ impl Controller for DaemonSets {
 
     async fn pass(&self, key: &Key) -> Result<Next, Error> {
         let caches = &self.context.caches;
-        let own = caches.daemon_sets.revision();
-        let observed = caches.pods.revision();
+        let daemon_set_revision = caches.daemon_sets.revision();
+        let pod_revision = caches.pods.revision();
         let Some(set) = caches.daemon_sets.get(key) else {
             self.pods.forget(key);
-            self.own.forget(key);
+            self.daemon_set_expectations.forget(key);
             self.revisions.forget(key);
             return Ok(Next::OnChange);
         };
         let uid = meta::uid(&set.metadata);
-        let candidates = pods::candidates(&caches.pods, &key.namespace, uid);
-        let wait = self.own.wait(key, own, |_| false);
-        let wait = wait.or_else(|| self.revisions.wait(key));
+        let candidates = pods::owned_or_orphaned(&caches.pods, &key.namespace, uid);
+        let wait = self.daemon_set_expectations.time_to_wait(key, daemon_set_revision, |_| false);
+        let wait = wait.or_else(|| self.revisions.time_to_wait_for_cache(key));
         let wait = wait.or_else(|| {
-            self.pods.expectations.wait(key, observed, |uid| pods::is_staying(&candidates, uid))
+            self.pods.expectations.time_to_wait(key, pod_revision, |uid| {
+                pods::has_non_terminating_pod(&candidates, uid)
+            })
         });
         if let Some(wait) = wait {
             return Ok(Next::After(wait));
         }
         let Some(spec) = &set.spec else { return Ok(Next::OnChange) };
         let selector = meta::selector(&spec.selector)?;
-        let deleting = meta::is_deleting(&set.metadata);
-        let claim = plan_claim(uid, deleting, &selector, candidates);
-        let owned = apply_claim(&self.context.client, &*set, claim).await?;
-        if deleting {
+        let is_terminating = meta::is_deleting(&set.metadata);
+        let claim = plan_claim(uid, is_terminating, &selector, candidates);
+        let owned_pods = apply_claim(&self.context.client, &*set, claim).await?;
+        if is_terminating {
             return Ok(Next::OnChange);
         }
-        let history = self.revisions.claim(key, &set, &selector).await?;
+        let history = self.revisions.claim_revisions(key, &set, &selector).await?;
         let hash = match self.revisions.ensure_newest(key, &set, &history).await? {
-            Newest::Current(revision) => hash_of(&revision.metadata).to_owned(),
-            Newest::Written => return Ok(Next::OnChange),
-            Newest::Collision(count) => {
-                let known = set.status.clone().unwrap_or_default();
-                let status = DaemonSetStatus { collision_count: Some(count), ..known };
-                return self.write_status(key, &set, status).await.map(|()| Next::OnChange);
+            NewestRevision::Current(revision) => template_hash_of(&revision.metadata).to_owned(),
+            NewestRevision::JustWritten => return Ok(Next::OnChange),
+            NewestRevision::Collision(count) => {
+                let stored_status = set.status.clone().unwrap_or_default();
+                let status = DaemonSetStatus { collision_count: Some(count), ..stored_status };
+                self.write_status(key, &set, status).await?;
+                return Ok(Next::OnChange);
             }
         };
+
+        // Decide which pods to create and delete.
         let nodes = caches.nodes.all();
-        let rest = |node: &str| self.failures.lock().rest(&Self::place(&set, node), Instant::now());
-        let (mut plan, status, next) = plan(&set, &nodes, &owned, &hash, rest, meta::now());
-        let settled = plan == Plan::default();
+        let remaining_back_off = |node: &str| {
+            self.failures.lock().remaining_back_off(&Self::back_off_key(&set, node), Instant::now())
+        };
+        let (mut plan, status, next_pass_in) =
+            plan_pods_and_status(&set, &nodes, &owned_pods, &hash, remaining_back_off, meta::now());
+        let is_plan_empty = plan == DaemonSetPlan::default();
         let desired = status.desired_number_scheduled;
-        let creates = !plan.create.is_empty();
-        let back_off = self.pods.back_off(key, &*set, desired, &owned, creates);
+        let creates_pods = !plan.create.is_empty();
+        let back_off = self.pods.remaining_back_off(key, &*set, desired, &owned_pods, creates_pods);
         if back_off.is_some() {
             plan.create.clear();
         }
-        let applied = self.apply(key, &set, &hash, plan).await;
+
+        // Write the status even if a pod could not be created or deleted.
+        let apply_result = self.apply_plan(key, &set, &hash, plan).await;
         self.write_status(key, &set, status).await?;
-        applied?;
-        if settled {
+        apply_result?;
+
+        // Delete old revisions only when no pod has to change.
+        if is_plan_empty {
             let is_used = |revision: &ControllerRevision| {
-                let known = hash_of(&revision.metadata);
-                known == hash || owned.iter().any(|pod| hash_of(&pod.metadata) == known)
+                let revision_hash = template_hash_of(&revision.metadata);
+                revision_hash == hash
+                    || owned_pods.iter().any(|pod| template_hash_of(&pod.metadata) == revision_hash)
             };
-            self.revisions.clean_up(&set, &history, is_used).await?;
+            self.revisions.delete_old_revisions(&set, &history, is_used).await?;
         }
-        Ok(next.into_iter().chain(back_off).min().into())
+
+        // Run again when the first of the two timers is due.
+        let earliest_timer = [next_pass_in, back_off].into_iter().flatten().min();
+        Ok(earliest_timer.into())
     }
 }
 
-impl Versioned for DaemonSet {
+impl RevisionedWorkload for DaemonSet {
     const HASH_LABEL: &'static str = REVISION_LABEL;
 
     fn template(&self) -> Option<&PodTemplateSpec> {
@@ -199,26 +231,26 @@ impl Versioned for DaemonSet {
 }
 
 /// The template hash that a pod or a revision carries.
-fn hash_of(meta: &ObjectMeta) -> &str {
+fn template_hash_of(meta: &ObjectMeta) -> &str {
     meta::label(meta, REVISION_LABEL).unwrap_or_default()
 }
 
 /// The set's pod for one node.
-fn new_pod(key: &Key, set: &DaemonSet, hash: &str, node: &str) -> Option<Pod> {
+fn build_pod_for_node(key: &Key, set: &DaemonSet, hash: &str, node: &str) -> Option<Pod> {
     let template = &set.spec.as_ref()?.template;
     let owner = meta::controller_reference(set);
     let mut pod = pods::from_template(template, &key.namespace, &key.name, owner);
     let labels = pod.metadata.labels.get_or_insert_default();
     labels.insert(REVISION_LABEL.into(), hash.to_owned());
-    let generation = meta::annotation(&set.metadata, TEMPLATE_GENERATION);
+    let generation = meta::annotation(&set.metadata, TEMPLATE_GENERATION_ANNOTATION);
     if let Some(generation) = generation.and_then(|text| text.parse::<u64>().ok()) {
         labels.insert("pod-template-generation".into(), generation.to_string());
     }
-    pin(pod.spec.get_or_insert_default(), node);
+    pin_to_node(pod.spec.get_or_insert_default(), node);
     Some(pod)
 }
 
-fn selects(set: &DaemonSet, pod: &Pod) -> bool {
+fn selector_matches_pod(set: &DaemonSet, pod: &Pod) -> bool {
     let selector = set.spec.as_ref().and_then(|spec| meta::selector(&spec.selector).ok());
     selector.is_some_and(|selector| meta::selects(&selector, &pod.metadata))
 }

@@ -13,41 +13,44 @@ use crate::framework::pods;
 
 /// Whether a DaemonSet has a pod on a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Wanted {
+pub(crate) enum NodeEligibility {
     /// A pod runs there.
-    Run,
+    Eligible,
     /// No new pod is created, but an existing one stays.
-    Stay,
+    KeepExistingPod,
     /// An existing pod is deleted.
-    Never,
+    Ineligible,
 }
 
 /// Whether the set's pods belong on the node.
-pub(crate) fn wanted(set: &DaemonSet, node: &Node) -> Wanted {
-    let none = PodSpec::default();
-    let spec = set.spec.as_ref().and_then(|spec| spec.template.spec.as_ref()).unwrap_or(&none);
+pub(crate) fn node_eligibility(set: &DaemonSet, node: &Node) -> NodeEligibility {
+    let default_spec = PodSpec::default();
+    let spec =
+        set.spec.as_ref().and_then(|spec| spec.template.spec.as_ref()).unwrap_or(&default_spec);
     let name = meta::name(&node.metadata);
     let labels = meta::labels(&node.metadata);
-    let named_other = spec.node_name.as_deref().is_some_and(|wanted| wanted != name);
-    if named_other || !(NodeView { name, labels }).suits(spec) {
-        return Wanted::Never;
+    let specifies_other_node = spec.node_name.as_deref().is_some_and(|node_name| node_name != name);
+    let node_view = NodeView { name, labels };
+    if specifies_other_node || !node_view.suits(spec) {
+        return NodeEligibility::Ineligible;
     }
-    let tolerations = tolerations(spec);
-    let repelled =
-        |effect: &str| untolerated(&tolerations, taints(node), |of| of == effect).is_some();
-    if repelled("NoExecute") {
-        Wanted::Never
-    } else if repelled("NoSchedule") {
-        Wanted::Stay
+    let tolerations = daemon_pod_tolerations(spec);
+    let has_untolerated_taint = |effect: &str| {
+        untolerated(&tolerations, taints(node), |taint_effect| taint_effect == effect).is_some()
+    };
+    if has_untolerated_taint("NoExecute") {
+        NodeEligibility::Ineligible
+    } else if has_untolerated_taint("NoSchedule") {
+        NodeEligibility::KeepExistingPod
     } else {
-        Wanted::Run
+        NodeEligibility::Eligible
     }
 }
 
 /// The template's tolerations and those of every daemon: it stays on an unhealthy
 /// node, which may need it most, and runs on a cordoned one.
-fn tolerations(spec: &PodSpec) -> Vec<Toleration> {
-    let daemon = [
+fn daemon_pod_tolerations(spec: &PodSpec) -> Vec<Toleration> {
+    let always_tolerated = [
         ("node.kubernetes.io/not-ready", "NoExecute"),
         ("node.kubernetes.io/unreachable", "NoExecute"),
         ("node.kubernetes.io/disk-pressure", "NoSchedule"),
@@ -55,20 +58,23 @@ fn tolerations(spec: &PodSpec) -> Vec<Toleration> {
         ("node.kubernetes.io/pid-pressure", "NoSchedule"),
         ("node.kubernetes.io/unschedulable", "NoSchedule"),
     ];
-    let host = [("node.kubernetes.io/network-unavailable", "NoSchedule")];
-    let host = host.into_iter().filter(|_| spec.host_network == Some(true));
+    let uses_host_network = spec.host_network == Some(true);
+    let tolerated_with_host_network =
+        uses_host_network.then_some(("node.kubernetes.io/network-unavailable", "NoSchedule"));
     let mut tolerations = spec.tolerations.clone().unwrap_or_default();
-    for (key, effect) in daemon.into_iter().chain(host) {
+    for (key, effect) in always_tolerated.into_iter().chain(tolerated_with_host_network) {
         let toleration = Toleration {
             key: Some(key.into()),
             operator: Some("Exists".into()),
             effect: Some(effect.into()),
             ..Toleration::default()
         };
-        // A time limit in the template would evict the pod all the same.
-        let unlimited = |own: &Toleration| Toleration { toleration_seconds: None, ..own.clone() };
-        match tolerations.iter_mut().find(|own| unlimited(own) == toleration) {
-            Some(own) => *own = toleration,
+        // If the template has the same toleration with a time limit, replace that toleration.
+        // Otherwise, the pod would still be evicted when the time limit is over.
+        let without_time_limit =
+            |existing: &Toleration| Toleration { toleration_seconds: None, ..existing.clone() };
+        match tolerations.iter_mut().find(|existing| without_time_limit(existing) == toleration) {
+            Some(existing) => *existing = toleration,
             None => tolerations.push(toleration),
         }
     }
@@ -77,11 +83,11 @@ fn tolerations(spec: &PodSpec) -> Vec<Toleration> {
 
 /// Ties a pod to one node by node affinity, so that the scheduler binds it there.
 /// This replaces the node requirements of its affinity, which `wanted` has checked.
-pub(crate) fn pin(spec: &mut PodSpec, node: &str) {
-    spec.tolerations = Some(tolerations(spec));
+pub(crate) fn pin_to_node(spec: &mut PodSpec, node: &str) {
+    spec.tolerations = Some(daemon_pod_tolerations(spec));
     let affinity: &mut Affinity = spec.affinity.get_or_insert_default();
-    let nodes: &mut NodeAffinity = affinity.node_affinity.get_or_insert_default();
-    nodes.required_during_scheduling_ignored_during_execution = Some(NodeSelector {
+    let node_affinity: &mut NodeAffinity = affinity.node_affinity.get_or_insert_default();
+    node_affinity.required_during_scheduling_ignored_during_execution = Some(NodeSelector {
         node_selector_terms: vec![NodeSelectorTerm {
             match_expressions: None,
             match_fields: Some(vec![NodeSelectorRequirement {
@@ -94,10 +100,10 @@ pub(crate) fn pin(spec: &mut PodSpec, node: &str) {
 }
 
 /// The node that a daemon pod is bound or pinned to.
-pub(crate) fn target(pod: &Pod) -> Option<&str> {
-    let bound = pods::node_name(pod);
-    if !bound.is_empty() {
-        return Some(bound);
+pub(crate) fn target_node_name(pod: &Pod) -> Option<&str> {
+    let bound_node = pods::node_name(pod);
+    if !bound_node.is_empty() {
+        return Some(bound_node);
     }
     let affinity = pod.spec.as_ref()?.affinity.as_ref()?.node_affinity.as_ref()?;
     let terms =
@@ -117,7 +123,7 @@ mod tests {
     use super::*;
     use crate::testing;
 
-    fn node(labels: &[(&str, &str)], taints: &[(&str, &str)]) -> Node {
+    fn node_with_labels_and_taints(labels: &[(&str, &str)], taints: &[(&str, &str)]) -> Node {
         let taints = taints.iter().map(|(key, effect)| Taint {
             key: (*key).into(),
             effect: (*effect).into(),
@@ -146,35 +152,53 @@ mod tests {
         spec.node_selector = testing::labels(&[("disk", "ssd")]);
         let ssd = [("disk", "ssd")];
         let cases = [
-            ("selected", node(&ssd, &[]), Wanted::Run),
-            ("not selected", node(&[], &[]), Wanted::Never),
+            ("selected", node_with_labels_and_taints(&ssd, &[]), NodeEligibility::Eligible),
+            ("not selected", node_with_labels_and_taints(&[], &[]), NodeEligibility::Ineligible),
             (
                 "cordoned",
-                node(&ssd, &[("node.kubernetes.io/unschedulable", "NoSchedule")]),
-                Wanted::Run,
+                node_with_labels_and_taints(
+                    &ssd,
+                    &[("node.kubernetes.io/unschedulable", "NoSchedule")],
+                ),
+                NodeEligibility::Eligible,
             ),
-            ("silent", node(&ssd, &[("node.kubernetes.io/unreachable", "NoExecute")]), Wanted::Run),
-            ("reserved", node(&ssd, &[("team", "NoSchedule")]), Wanted::Stay),
-            ("cleared", node(&ssd, &[("team", "NoExecute")]), Wanted::Never),
+            (
+                "silent",
+                node_with_labels_and_taints(
+                    &ssd,
+                    &[("node.kubernetes.io/unreachable", "NoExecute")],
+                ),
+                NodeEligibility::Eligible,
+            ),
+            (
+                "reserved",
+                node_with_labels_and_taints(&ssd, &[("team", "NoSchedule")]),
+                NodeEligibility::KeepExistingPod,
+            ),
+            (
+                "cleared",
+                node_with_labels_and_taints(&ssd, &[("team", "NoExecute")]),
+                NodeEligibility::Ineligible,
+            ),
         ];
         for (name, node, expected) in cases {
-            assert_eq!(wanted(&set, &node), expected, "{name}");
+            assert_eq!(node_eligibility(&set, &node), expected, "{name}");
         }
     }
 
     #[test]
     fn the_target_of_a_pinned_pod_is_its_node() {
         let mut pod = testing::pod("log-1");
-        assert_eq!(target(&pod), None);
-        pin(pod.spec.as_mut().unwrap(), "node-7");
-        assert_eq!(target(&pod), Some("node-7"));
+        assert_eq!(target_node_name(&pod), None);
+        pin_to_node(pod.spec.as_mut().unwrap(), "node-7");
+        assert_eq!(target_node_name(&pod), Some("node-7"));
     }
 
     #[test]
     fn the_tolerations_of_daemons_have_no_time_limit() {
-        let expected = tolerations(&PodSpec::default());
+        let expected = daemon_pod_tolerations(&PodSpec::default());
         let limited = Toleration { toleration_seconds: Some(30), ..expected[0].clone() };
         let spec = PodSpec { tolerations: Some(vec![limited]), ..PodSpec::default() };
-        assert_eq!(tolerations(&spec), expected);
+        assert_eq!(daemon_pod_tolerations(&spec), expected);
     }
 }

@@ -8,77 +8,99 @@ use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::{DaemonSet, DaemonSetStatus};
 use k8s_openapi::api::core::v1::{Node, Pod};
 
-use super::hash_of;
-use super::placement::{Wanted, target, wanted};
-use super::update::{Slot, plan_update, surges};
+use super::placement::{NodeEligibility, node_eligibility, target_node_name};
+use super::template_hash_of;
+use super::update::{NodeUpdateState, allows_surge, plan_rolling_update};
 use crate::framework::meta;
 use crate::framework::pods::{self, Availability};
 
 /// The pods to create and delete.
 #[derive(Debug, Default, PartialEq)]
-pub(super) struct Plan {
+pub(super) struct DaemonSetPlan {
     /// Nodes that need a pod.
     pub(super) create: Vec<String>,
     pub(super) delete: Vec<Arc<Pod>>,
     /// Nodes whose failed pod is deleted.
-    pub(super) retried: Vec<String>,
+    pub(super) retried_nodes: Vec<String>,
 }
 
-/// Compares the eligible nodes with the observed pods. `rest` returns the remaining
+/// Compares the eligible nodes with the observed pods. `remaining_back_off` returns the remaining
 /// back-off of a pod that failed on a node.
-pub(super) fn plan(
+pub(super) fn plan_pods_and_status(
     set: &DaemonSet,
     nodes: &[Arc<Node>],
     observed: &[Arc<Pod>],
     hash: &str,
-    rest: impl Fn(&str) -> Option<Duration>,
+    remaining_back_off: impl Fn(&str) -> Option<Duration>,
     now: Timestamp,
-) -> (Plan, DaemonSetStatus, Option<Duration>) {
-    let seconds = set.spec.as_ref().and_then(|spec| spec.min_ready_seconds).unwrap_or(0);
-    let view = View { hash, surges: surges(set), min_ready: meta::seconds(seconds), now };
+) -> (DaemonSetPlan, DaemonSetStatus, Option<Duration>) {
+    let min_ready_seconds = set.spec.as_ref().and_then(|spec| spec.min_ready_seconds).unwrap_or(0);
+    let planner = NodePlanner {
+        current_hash: hash,
+        allows_surge: allows_surge(set),
+        min_ready: meta::seconds(min_ready_seconds),
+        now,
+    };
     let mut status = DaemonSetStatus {
         observed_generation: set.metadata.generation,
         collision_count: set.status.as_ref().and_then(|status| status.collision_count),
         conditions: set.status.as_ref().and_then(|status| status.conditions.clone()),
         ..DaemonSetStatus::default()
     };
-    let mut by_node = by_node(observed);
-    let mut plan = Plan::default();
-    let mut slots = Vec::new();
-    let mut waits = Vec::new();
+    let mut pods_by_node = group_pods_by_node(observed);
+    let mut plan = DaemonSetPlan::default();
+    let mut node_states = Vec::new();
+    let mut timers = Vec::new();
     for node in nodes {
         let name = meta::name(&node.metadata);
-        let wanted = wanted(set, node);
-        let there = by_node.remove(name).unwrap_or_default();
-        match (wanted, there.first().copied()) {
-            (Wanted::Run, first) => view.count(&mut status, first),
+        let eligibility = node_eligibility(set, node);
+        let node_pods = pods_by_node.remove(name).unwrap_or_default();
+        match (eligibility, node_pods.first().copied()) {
+            (NodeEligibility::Eligible, first_pod) => {
+                planner.add_node_to_status(&mut status, first_pod)
+            }
             (_, Some(_)) => status.number_misscheduled += 1,
             (_, None) => continue,
         }
-        // Ended pods are deleted, failed ones after a back-off.
-        let has_failed = there.iter().any(|pod| pods::phase(pod) == "Failed");
-        if let Some(wait) = rest(name).filter(|_| has_failed && wanted == Wanted::Run) {
-            waits.push(wait);
+
+        // Finished pods are deleted. On an eligible node, a failed pod first waits for its back-off.
+        let has_failed_pod = node_pods.iter().any(|pod| pods::phase(pod) == "Failed");
+        if let Some(back_off) = remaining_back_off(name)
+            && has_failed_pod
+            && eligibility == NodeEligibility::Eligible
+        {
+            timers.push(back_off);
         } else {
-            plan.delete.extend(there.iter().copied().filter(|pod| pods::is_terminal(pod)).cloned());
-            plan.retried.extend(has_failed.then(|| name.to_owned()));
+            let finished_pods = node_pods.iter().copied().filter(|pod| pods::is_terminal(pod));
+            plan.delete.extend(finished_pods.cloned());
+            if has_failed_pod {
+                plan.retried_nodes.push(name.to_owned());
+            }
         }
-        slots.push(view.plan_node(&mut plan, name, wanted, &there));
+        node_states.push(planner.plan_node(&mut plan, name, eligibility, &node_pods));
     }
-    // A pod for a deleted node can never be bound. The pod collector deletes bound ones.
-    let lost = (by_node.into_values().flatten())
+
+    // The remaining pods belong to deleted nodes. Delete the unbound pods, because they can never
+    // be bound. The pod garbage collector deletes the bound pods.
+    let unbound_pods = pods_by_node
+        .into_values()
+        .flatten()
         .filter(|pod| pods::node_name(pod).is_empty() && !meta::is_deleting(&pod.metadata));
-    plan.delete.extend(lost.cloned());
-    plan_update(&mut plan, set, status.desired_number_scheduled, &slots);
-    waits.extend(observed.iter().filter_map(|pod| match view.availability(pod) {
-        Availability::In(wait) => Some(wait),
-        Availability::Available | Availability::Unready => None,
-    }));
-    (plan, status, waits.into_iter().min())
+    plan.delete.extend(unbound_pods.cloned());
+
+    plan_rolling_update(&mut plan, set, status.desired_number_scheduled, &node_states);
+
+    // A ready pod becomes available after `minReadySeconds`, and no watch event reports that.
+    for pod in observed {
+        if let Availability::In(wait) = planner.availability(pod) {
+            timers.push(wait);
+        }
+    }
+    (plan, status, timers.into_iter().min())
 }
 
 /// The pods of each node: bound ones first, then the oldest. Deleted pods count until they end.
-fn by_node(observed: &[Arc<Pod>]) -> BTreeMap<&str, Vec<&Arc<Pod>>> {
+fn group_pods_by_node(observed: &[Arc<Pod>]) -> BTreeMap<&str, Vec<&Arc<Pod>>> {
     let mut sorted: Vec<_> = observed.iter().collect();
     sorted.retain(|pod| !(meta::is_deleting(&pod.metadata) && pods::is_terminal(pod)));
     sorted.sort_by_key(|pod| {
@@ -86,7 +108,7 @@ fn by_node(observed: &[Arc<Pod>]) -> BTreeMap<&str, Vec<&Arc<Pod>>> {
     });
     let mut by_node: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for pod in sorted {
-        if let Some(node) = target(pod) {
+        if let Some(node) = target_node_name(pod) {
             by_node.entry(node).or_default().push(pod);
         }
     }
@@ -94,29 +116,29 @@ fn by_node(observed: &[Arc<Pod>]) -> BTreeMap<&str, Vec<&Arc<Pod>>> {
 }
 
 /// The input that is the same for all nodes.
-struct View<'a> {
+struct NodePlanner<'a> {
     /// Hash of the current template.
-    hash: &'a str,
-    surges: bool,
+    current_hash: &'a str,
+    allows_surge: bool,
     min_ready: Duration,
     now: Timestamp,
 }
 
-impl View<'_> {
+impl NodePlanner<'_> {
     fn availability(&self, pod: &Pod) -> Availability {
         pods::availability(pod, self.min_ready, self.now)
     }
 
-    fn is_new(&self, pod: &Pod) -> bool {
-        hash_of(&pod.metadata) == self.hash
+    fn has_current_template(&self, pod: &Pod) -> bool {
+        template_hash_of(&pod.metadata) == self.current_hash
     }
 
     /// Adds an eligible node with its first pod to the status.
-    fn count(&self, status: &mut DaemonSetStatus, pod: Option<&Arc<Pod>>) {
+    fn add_node_to_status(&self, status: &mut DaemonSetStatus, pod: Option<&Arc<Pod>>) {
         status.desired_number_scheduled += 1;
         status.current_number_scheduled += i32::from(pod.is_some());
         status.number_ready += i32::from(pod.is_some_and(|pod| pods::is_ready(pod)));
-        if pod.is_some_and(|pod| self.is_new(pod)) {
+        if pod.is_some_and(|pod| self.has_current_template(pod)) {
             *status.updated_number_scheduled.get_or_insert(0) += 1;
         }
         if pod.is_some_and(|pod| self.availability(pod) == Availability::Available) {
@@ -129,29 +151,31 @@ impl View<'_> {
     /// Leaves a node one live pod, or with a surge an old and a new one.
     fn plan_node<'a>(
         &self,
-        plan: &mut Plan,
+        plan: &mut DaemonSetPlan,
         node: &'a str,
-        wanted: Wanted,
-        there: &[&'a Arc<Pod>],
-    ) -> Slot<'a> {
-        let mut old = None;
-        let mut new = None;
-        for &pod in there.iter().filter(|pod| pods::is_active(pod)) {
-            let is_full = !self.surges && (old.is_some() || new.is_some());
-            let place = if self.is_new(pod) { &mut new } else { &mut old };
-            if wanted == Wanted::Never || is_full || place.is_some() {
+        eligibility: NodeEligibility,
+        node_pods: &[&'a Arc<Pod>],
+    ) -> NodeUpdateState<'a> {
+        let mut old_pod = None;
+        let mut new_pod = None;
+        for &pod in node_pods.iter().filter(|pod| pods::is_active(pod)) {
+            let is_node_full = !self.allows_surge && (old_pod.is_some() || new_pod.is_some());
+            let slot = if self.has_current_template(pod) { &mut new_pod } else { &mut old_pod };
+            if eligibility == NodeEligibility::Ineligible || is_node_full || slot.is_some() {
                 plan.delete.push(Arc::clone(pod));
             } else {
-                *place = Some((pod, self.availability(pod)));
+                *slot = Some((pod, self.availability(pod)));
             }
         }
         // Two daemons would compete for ports and files, so only a surge starts a pod
         // beside a terminating one.
-        let is_clear = there.iter().all(|pod| self.surges && !pods::is_terminal(pod));
-        let is_eligible = wanted == Wanted::Run;
-        if is_eligible && is_clear && old.is_none() && new.is_none() {
+        let has_room_for_new_pod =
+            node_pods.iter().all(|pod| self.allows_surge && !pods::is_terminal(pod));
+        let is_eligible = eligibility == NodeEligibility::Eligible;
+        if is_eligible && has_room_for_new_pod && old_pod.is_none() && new_pod.is_none() {
             plan.create.push(node.to_owned());
         }
-        Slot { node, is_eligible, is_clear, old, new: new.map(|(_, state)| state) }
+        let new_pod_availability = new_pod.map(|(_, availability)| availability);
+        NodeUpdateState { node, is_eligible, has_room_for_new_pod, old_pod, new_pod_availability }
     }
 }

@@ -15,77 +15,110 @@ use k8s_openapi::api::apps::v1::DaemonSet;
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
-use super::plan::Plan;
+use super::plan::DaemonSetPlan;
 use crate::framework::pods::Availability::{self, Available, Unready};
-use crate::workloads::deployment::{Rounding, scaled};
+use crate::workloads::deployment::{Rounding, resolve_int_or_percent};
 
 /// A node that has a pod of the set, or should have one.
-pub(super) struct Slot<'a> {
+pub(super) struct NodeUpdateState<'a> {
     pub(super) node: &'a str,
     /// Whether it gets new pods.
     pub(super) is_eligible: bool,
     /// Whether no pod has to go before another one is created.
-    pub(super) is_clear: bool,
+    pub(super) has_room_for_new_pod: bool,
     /// Its live pod of an earlier template.
-    pub(super) old: Option<(&'a Arc<Pod>, Availability)>,
+    pub(super) old_pod: Option<(&'a Arc<Pod>, Availability)>,
     /// The state of its live pod of the current template.
-    pub(super) new: Option<Availability>,
+    pub(super) new_pod_availability: Option<Availability>,
 }
 
-impl Slot<'_> {
-    fn serves(&self) -> bool {
-        self.new == Some(Available) || matches!(self.old, Some((_, Available)))
+impl NodeUpdateState<'_> {
+    fn has_available_pod(&self) -> bool {
+        self.new_pod_availability == Some(Available) || matches!(self.old_pod, Some((_, Available)))
     }
 }
 
 /// Whether a node may have an old and a new pod at once.
-pub(super) fn surges(set: &DaemonSet) -> bool {
-    limits(set, 1).is_some_and(|(_, surge)| surge > 0)
+pub(super) fn allows_surge(set: &DaemonSet) -> bool {
+    rolling_update_limits(set, 1).is_some_and(|(_, surge)| surge > 0)
 }
 
 /// Adds the next steps of the update to `plan`.
-pub(super) fn plan_update(plan: &mut Plan, set: &DaemonSet, desired: i32, slots: &[Slot<'_>]) {
-    let count = |number: i32| usize::try_from(number).unwrap_or(0);
-    match limits(set, desired.max(1)) {
-        Some((max_unavailable, 0)) => plan_replace(plan, count(max_unavailable).max(1), slots),
-        Some((_, max_surge)) => plan_surge(plan, count(max_surge), slots),
-        None => {}
+pub(super) fn plan_rolling_update(
+    plan: &mut DaemonSetPlan,
+    set: &DaemonSet,
+    desired: i32,
+    nodes: &[NodeUpdateState<'_>],
+) {
+    let Some((max_unavailable, max_surge)) = rolling_update_limits(set, desired.max(1)) else {
+        return;
+    };
+    let to_count = |number: i32| usize::try_from(number).unwrap_or(0);
+    if max_surge == 0 {
+        plan_update_without_surge(plan, to_count(max_unavailable).max(1), nodes);
+    } else {
+        plan_update_with_surge(plan, to_count(max_surge), nodes);
     }
 }
 
-fn plan_replace(plan: &mut Plan, max_unavailable: usize, slots: &[Slot<'_>]) {
-    let spare = max_unavailable.saturating_sub(slots.iter().filter(|slot| !slot.serves()).count());
-    let (serving, idle): (Vec<_>, Vec<_>) =
-        slots.iter().filter_map(|slot| slot.old).partition(|(_, state)| *state == Available);
-    let replaced = idle.into_iter().chain(serving.into_iter().take(spare));
-    plan.delete.extend(replaced.map(|(pod, _)| Arc::clone(pod)));
+fn plan_update_without_surge(
+    plan: &mut DaemonSetPlan,
+    max_unavailable: usize,
+    nodes: &[NodeUpdateState<'_>],
+) {
+    let unavailable_nodes = nodes.iter().filter(|state| !state.has_available_pod()).count();
+    let allowed_deletions = max_unavailable.saturating_sub(unavailable_nodes);
+    let old_pods = nodes.iter().filter_map(|state| state.old_pod);
+    let (available, unavailable): (Vec<_>, Vec<_>) =
+        old_pods.partition(|(_, availability)| *availability == Available);
+    let to_delete = unavailable.into_iter().chain(available.into_iter().take(allowed_deletions));
+    plan.delete.extend(to_delete.map(|(pod, _)| Arc::clone(pod)));
 }
 
-fn plan_surge(plan: &mut Plan, max_surge: usize, slots: &[Slot<'_>]) {
-    let mut surging = 0;
-    let mut waiting = Vec::new();
-    let mut leaving = Vec::new();
-    for slot in slots {
-        let is_starting = slot.new.map_or(!slot.is_clear, |new| new != Available);
-        surging += usize::from(is_starting && (slot.old.is_some() || !slot.is_eligible));
-        let Some((pod, old)) = slot.old else { continue };
-        match (old, slot.new) {
-            (Unready, Some(_)) | (_, Some(Available)) => plan.delete.push(Arc::clone(pod)),
-            _ if is_starting => {}
-            (Available, _) if slot.is_eligible => waiting.push(slot.node.to_owned()),
-            _ if slot.is_eligible => plan.create.push(slot.node.to_owned()),
-            (Available, _) => leaving.push(Arc::clone(pod)),
-            _ => plan.delete.push(Arc::clone(pod)),
+fn plan_update_with_surge(
+    plan: &mut DaemonSetPlan,
+    max_surge: usize,
+    nodes: &[NodeUpdateState<'_>],
+) {
+    let mut surging_nodes = 0;
+    let mut nodes_waiting_for_surge = Vec::new();
+    let mut pods_on_tainted_nodes = Vec::new();
+    for state in nodes {
+        let is_new_pod_starting = match state.new_pod_availability {
+            Some(availability) => availability != Available,
+            // Another pod must be deleted before the new pod can be created.
+            None => !state.has_room_for_new_pod,
+        };
+        if is_new_pod_starting && (state.old_pod.is_some() || !state.is_eligible) {
+            surging_nodes += 1;
+        }
+
+        let Some((old_pod, old_availability)) = state.old_pod else { continue };
+        match (old_availability, state.new_pod_availability) {
+            // The old pod is no longer needed.
+            (Unready, Some(_)) | (_, Some(Available)) => plan.delete.push(Arc::clone(old_pod)),
+            _ if is_new_pod_starting => {}
+            // An eligible node needs a new pod. `maxSurge` applies if the old pod is available.
+            (Available, _) if state.is_eligible => {
+                nodes_waiting_for_surge.push(state.node.to_owned())
+            }
+            _ if state.is_eligible => plan.create.push(state.node.to_owned()),
+            // A tainted node loses its old pod, and gets no new pod.
+            (Available, _) => pods_on_tainted_nodes.push(Arc::clone(old_pod)),
+            _ => plan.delete.push(Arc::clone(old_pod)),
         }
     }
-    plan.create.extend(waiting.into_iter().take(max_surge.saturating_sub(surging)));
-    // A pod on a tainted node stands in for one that is missing elsewhere.
-    let missing = slots.iter().filter(|slot| slot.is_eligible && !slot.serves()).count();
-    plan.delete.extend(leaving.into_iter().skip(missing));
+    let allowed_surges = max_surge.saturating_sub(surging_nodes);
+    plan.create.extend(nodes_waiting_for_surge.into_iter().take(allowed_surges));
+
+    // For each eligible node without an available pod, keep one old pod on a tainted node.
+    let unavailable_nodes =
+        nodes.iter().filter(|state| state.is_eligible && !state.has_available_pod()).count();
+    plan.delete.extend(pods_on_tainted_nodes.into_iter().skip(unavailable_nodes));
 }
 
 /// `maxUnavailable` and `maxSurge` for this many nodes; `None` if users replace the pods.
-fn limits(set: &DaemonSet, desired: i32) -> Option<(i32, i32)> {
+fn rolling_update_limits(set: &DaemonSet, desired: i32) -> Option<(i32, i32)> {
     let strategy = set.spec.as_ref().and_then(|spec| spec.update_strategy.as_ref());
     if strategy.and_then(|strategy| strategy.type_.as_deref()) == Some("OnDelete") {
         return None;
@@ -93,8 +126,8 @@ fn limits(set: &DaemonSet, desired: i32) -> Option<(i32, i32)> {
     let Some(rolling) = strategy.and_then(|strategy| strategy.rolling_update.as_ref()) else {
         return Some((1, 0));
     };
-    let of = |bound: &Option<IntOrString>| {
-        bound.as_ref().map_or(0, |bound| scaled(bound, desired, Rounding::Up))
+    let to_node_count = |bound: &Option<IntOrString>| {
+        bound.as_ref().map_or(0, |bound| resolve_int_or_percent(bound, desired, Rounding::Up))
     };
-    Some((of(&rolling.max_unavailable), of(&rolling.max_surge)))
+    Some((to_node_count(&rolling.max_unavailable), to_node_count(&rolling.max_surge)))
 }

@@ -13,17 +13,17 @@ use crate::testing;
 
 /// A Deployment with a surge of one and none unavailable.
 pub(crate) fn deployment(replicas: i32, image: &str) -> Deployment {
-    rolling(replicas, image, IntOrString::Int(1), IntOrString::Int(0))
+    rolling_deployment(replicas, image, IntOrString::Int(1), IntOrString::Int(0))
 }
 
 /// A Deployment that rolls within these bounds.
-pub(crate) fn rolling(
+pub(crate) fn rolling_deployment(
     replicas: i32,
     image: &str,
     surge: IntOrString,
     unavailable: IntOrString,
 ) -> Deployment {
-    let mut deployment = with_strategy(replicas, image, "RollingUpdate");
+    let mut deployment = deployment_with_strategy(replicas, image, "RollingUpdate");
     let strategy = deployment.spec.as_mut().unwrap().strategy.as_mut().unwrap();
     strategy.rolling_update = Some(RollingUpdateDeployment {
         max_surge: Some(surge),
@@ -32,7 +32,7 @@ pub(crate) fn rolling(
     deployment
 }
 
-pub(crate) fn with_strategy(replicas: i32, image: &str, strategy: &str) -> Deployment {
+pub(crate) fn deployment_with_strategy(replicas: i32, image: &str, strategy: &str) -> Deployment {
     Deployment {
         metadata: testing::meta("web"),
         spec: Some(DeploymentSpec {
@@ -50,7 +50,7 @@ pub(crate) fn with_strategy(replicas: i32, image: &str, strategy: &str) -> Deplo
 }
 
 /// A set of `size` pods from `image`, `available` of them available.
-pub(crate) fn set(image: &str, size: i32, available: i32) -> Arc<ReplicaSet> {
+pub(crate) fn replica_set(image: &str, size: i32, available: i32) -> Arc<ReplicaSet> {
     Arc::new(ReplicaSet {
         metadata: ObjectMeta {
             owner_references: Some(testing::controlled_by("Deployment", "uid-web")),

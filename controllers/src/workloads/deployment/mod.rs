@@ -20,18 +20,19 @@ mod spec;
 mod fixtures;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
 use k8s_openapi::api::core::v1::Pod;
 use kube::api::{Patch, PatchParams, PostParams};
 use serde_json::json;
 
-use self::plan_status::{Outcome, plan_status};
+use self::plan_status::{CreationOutcome, plan_status};
 pub(crate) use self::revision::template_hash;
-use self::revision::{REVISION, Sets};
-use self::rollout::{Resize, Step, plan_cleanup, plan_rollout};
-use self::spec::size;
-pub(crate) use self::spec::{Rounding, scaled};
+use self::revision::{OwnedReplicaSets, REVISION};
+use self::rollout::{Resize, RolloutStep, plan_cleanup, plan_rollout};
+use self::spec::replica_set_size;
+pub(crate) use self::spec::{Rounding, resolve_int_or_percent};
 use crate::framework::context::{Caches, Context};
 use crate::framework::error::{Doing, Error, chain, is_already_exists, is_namespace_terminating};
 use crate::framework::events::Severity::{Normal, Warning};
@@ -44,296 +45,416 @@ use crate::workloads::claim::{apply_claim, plan_claim};
 use skiff_api::reasons;
 use skiff_api::shape::equal;
 
+/// The name under which this controller records Events.
 const COMPONENT: &str = "deployment-controller";
 
-pub(crate) struct Deployments {
+/// The controller that creates and resizes the ReplicaSets of each Deployment.
+pub(crate) struct DeploymentController {
     context: Context,
-    expectations: Expectations<Key>,
-    /// Writes to the Deployments themselves.
-    own: Expectations<Key>,
+    /// The controller's writes to ReplicaSets that the cache does not show yet.
+    replica_set_expectations: Expectations<Key>,
+    /// The controller's writes to Deployments that the cache does not show yet.
+    deployment_expectations: Expectations<Key>,
 }
 
-impl Deployments {
-    /// The controller and the queue that the caches feed.
-    pub(crate) fn new(context: &Context) -> (Arc<Self>, Queue<Key>) {
-        let queue = Queue::new();
-        let caches = &context.caches;
-        queue.reconciles(&caches.deployments);
-        queue.owns::<Deployment>(&caches.replica_sets);
-        queue.adopts(&caches.replica_sets, &caches.deployments, selects);
-        // `Recreate` waits until the last old pod has ended.
-        let known = Arc::clone(caches);
-        queue.watches(&caches.pods, move |old, new| {
-            let pod = old?;
-            let ended = new.is_none_or(|new| pods::is_terminal(new) && !pods::is_terminal(pod));
-            if ended { recreated_by(&known, pod) } else { None }
-        });
-        let expectations = Expectations::new();
-        let own = Expectations::new();
-        (Arc::new(Self { context: context.clone(), expectations, own }), queue)
-    }
-
-    /// Whether a pod of an old set has not ended yet.
-    fn old_pods_running(&self, sets: &Sets) -> bool {
-        let pods = &self.context.caches.pods;
-        let mut running =
-            sets.old.iter().flat_map(|set| pods.indexed(&pods::controlled_by(&set.metadata)));
-        running.any(|pod| !pods::is_terminal(&pod))
-    }
-
-    async fn write_status(
-        &self,
-        key: &Key,
-        deployment: &Deployment,
-        sets: &Sets,
-        outcome: Outcome<'_>,
-    ) -> Result<Next, Error> {
-        let (desired, next) = plan_status(deployment, sets, outcome, meta::now());
-        if !deployment.status.as_ref().is_some_and(|status| equal(status, &desired)) {
-            let update = Deployment { status: Some(desired), ..deployment.clone() };
-            let updated = self.context.write_status("deployment", key, &update).await?;
-            self.own.wrote(key, &updated.metadata);
-        }
-        Ok(next.into())
-    }
-
-    /// Creates the new set. If another template has taken its name, the collision
-    /// count goes into the next hash.
-    async fn create_set(
-        &self,
-        key: &Key,
-        deployment: &Deployment,
-        sets: &Sets,
-        replicas: i32,
-    ) -> Result<Next, Error> {
-        let Some(template) = spec::template(deployment) else { return Ok(Next::OnChange) };
-        let set = revision::new_set(deployment, template, replicas, revision::next_revision(sets))?;
-        let name = meta::name(&set.metadata).to_owned();
-        let api = self.context.api_in::<ReplicaSet>(&key.namespace);
-        match api.create(&PostParams::default(), &set).await {
-            Ok(created) => {
-                self.expectations.wrote(key, &created.metadata);
-                if replicas > 0 {
-                    self.record_scaling(deployment, &name, 0, replicas);
-                }
-                self.write_status(key, deployment, sets, Outcome::Created(&name)).await?;
-                Ok(Next::OnChange)
-            }
-            Err(err) if is_already_exists(&err) => {
-                // A set that the cache lacks is gone by now, or may yet be adopted.
-                let holder = self.context.caches.replica_sets.get(&Key::new(&key.namespace, &name));
-                let is_foreign = holder.is_some_and(|holder| {
-                    !meta::is_controlled_by(&holder.metadata, meta::uid(&deployment.metadata))
-                        || Sets::of(deployment, vec![holder]).new.is_none()
-                });
-                if is_foreign {
-                    self.write_status(key, deployment, sets, Outcome::Collided).await?;
-                }
-                Err(err).doing(|| format!("create replica set {name}"))
-            }
-            Err(err) if is_namespace_terminating(&err) => Ok(Next::OnChange),
-            Err(err) => {
-                let message = chain(&err);
-                let text = format!("Failed to create new replica set {name:?}: {message}");
-                self.context.record(
-                    COMPONENT,
-                    deployment,
-                    Warning,
-                    reasons::REPLICA_SET_CREATE_ERROR,
-                    text,
-                );
-                self.write_status(key, deployment, sets, Outcome::CreateFailed(&name, &message))
-                    .await?;
-                Err(err).doing(|| format!("create replica set {name}"))
-            }
-        }
-    }
-
-    async fn resize_sets(
-        &self,
-        key: &Key,
-        deployment: &Deployment,
-        sizes: Vec<Resize>,
-    ) -> Result<(), Error> {
-        for (set, replicas) in sizes {
-            let before = size(&set);
-            let mut desired = (*set).clone();
-            desired
-                .metadata
-                .annotations
-                .get_or_insert_default()
-                .extend(revision::size_annotations(deployment));
-            if let Some(spec) = &mut desired.spec {
-                spec.replicas = Some(replicas);
-            }
-            self.write_set(key, &desired).await?;
-            if before != replicas {
-                self.record_scaling(deployment, meta::name(&set.metadata), before, replicas);
-            }
-        }
-        Ok(())
-    }
-
-    /// Writes a set unless another client has written it meanwhile.
-    async fn write_set(&self, key: &Key, desired: &ReplicaSet) -> Result<ReplicaSet, Error> {
-        let name = meta::name(&desired.metadata);
-        let api = self.context.api_in::<ReplicaSet>(&key.namespace);
-        let written = api.replace(name, &PostParams::default(), desired).await;
-        let written = written.doing(|| format!("update replica set {}/{name}", key.namespace))?;
-        self.expectations.wrote(key, &written.metadata);
-        Ok(written)
-    }
-
-    fn record_scaling(&self, deployment: &Deployment, set: &str, from: i32, to: i32) {
-        let direction = if to > from { "up" } else { "down" };
-        let message = format!("Scaled {direction} replica set {set} from {from} to {to}");
-        self.context.record(COMPONENT, deployment, Normal, "ScalingReplicaSet", message);
-    }
-
-    /// Updates the new set's annotations and `minReadySeconds`, and the Deployment's
-    /// revision, to match the current template. Returns whether it wrote the Deployment.
-    async fn mark_revision(
-        &self,
-        key: &Key,
-        deployment: &Deployment,
-        sets: &mut Sets,
-    ) -> Result<bool, Error> {
-        let Some(new) = &sets.new else { return Ok(false) };
-        let annotations =
-            revision::desired_annotations(deployment, new, revision::next_revision(sets));
-        let revision = annotations.get(REVISION).cloned().unwrap_or_default();
-        let min_ready = spec::min_ready_seconds(deployment);
-        let known_min_ready = new
-            .spec
-            .as_ref()
-            .and_then(|spec| spec.min_ready_seconds)
-            .filter(|seconds| *seconds != 0);
-        let outdated =
-            new.metadata.annotations.as_ref() != Some(&annotations) || known_min_ready != min_ready;
-        if outdated {
-            let mut desired = (**new).clone();
-            desired.metadata.annotations = Some(annotations);
-            if let Some(spec) = &mut desired.spec {
-                spec.min_ready_seconds = min_ready;
-            }
-            // The pass goes on: a webhook may undo this write every time.
-            sets.new = Some(Arc::new(self.write_set(key, &desired).await?));
-        }
-        if meta::annotation(&deployment.metadata, REVISION) != Some(revision.as_str()) {
-            // Through the status, or the annotation would raise the generation.
-            let patch = json!({ "metadata": { "annotations": { REVISION: revision } } });
-            let api = self.context.api_in::<Deployment>(&key.namespace);
-            let patched =
-                api.patch_status(&key.name, &PatchParams::default(), &Patch::Merge(&patch)).await;
-            let patched = patched.doing(|| format!("set revision of deployment {key}"))?;
-            self.own.wrote(key, &patched.metadata);
-            // The event of this write queues the next pass. The status must be based
-            // on the object's new revision.
-            return Ok(true);
-        }
-        Ok(false)
-    }
-
-    /// Adopts and releases sets by the selector. `None` if the Deployment has no usable one.
-    async fn claim_sets(&self, key: &Key, deployment: &Deployment) -> Result<Option<Sets>, Error> {
-        let Some(spec) = &deployment.spec else { return Ok(None) };
-        let selector = meta::selector(&spec.selector)?;
-        if selector.selects_all() {
-            let text = "This deployment is selecting all pods. A non-empty selector is required.";
-            self.context.record(COMPONENT, deployment, Warning, "SelectingAll", text.into());
-            return Ok(None);
-        }
-        let deleting = meta::is_deleting(&deployment.metadata);
-        let candidates = self.context.caches.replica_sets.in_namespace(&key.namespace);
-        let claim = plan_claim(meta::uid(&deployment.metadata), deleting, &selector, candidates);
-        let owned = apply_claim(&self.context.client, deployment, claim).await?;
-        Ok(Some(Sets::of(deployment, owned)))
-    }
-
-    /// Deletes old sets beyond the history limit, unless a rollout is under way.
-    async fn delete_surplus(
-        &self,
-        key: &Key,
-        deployment: &Deployment,
-        sets: &Sets,
-    ) -> Result<(), Error> {
-        // `Recreate` finds the pods that it waits for through their sets, so those must stay.
-        let is_complete = deployment.status.as_ref().is_some_and(|status| {
-            sets.new.is_some()
-                && status.observed_generation >= deployment.metadata.generation
-                && plan_status::is_complete(spec::replicas(deployment), status)
-        });
-        if !is_complete && !spec::is_paused(deployment) {
-            return Ok(());
-        }
-        for set in plan_cleanup(deployment, sets) {
-            let name = meta::name(&set.metadata);
-            // The server refuses if another client has scaled it up meanwhile.
-            let deleted = self.context.delete(&*set, meta::unchanged).await;
-            deleted.doing(|| format!("delete replica set {}/{name}", key.namespace))?;
-        }
-        Ok(())
-    }
-}
-
-/// The Deployment behind a pod, if its strategy is `Recreate`.
-fn recreated_by(caches: &Caches, pod: &Pod) -> Option<Key> {
-    let set = caches.replica_sets.get(&meta::controller_key::<ReplicaSet>(&pod.metadata)?)?;
-    let key = meta::controller_key::<Deployment>(&set.metadata)?;
-    caches.deployments.get(&key).is_some_and(|owner| spec::is_recreate(&owner)).then_some(key)
-}
-
-fn selects(deployment: &Deployment, set: &ReplicaSet) -> bool {
-    let Some(spec) = &deployment.spec else { return false };
-    meta::selector(&spec.selector).is_ok_and(|selector| meta::selects(&selector, &set.metadata))
-}
-
-impl Controller for Deployments {
+impl Controller for DeploymentController {
     type Key = Key;
     const NAME: &'static str = "deployment";
 
     async fn pass(&self, key: &Key) -> Result<Next, Error> {
-        // Observe: the Deployment, once the caches show the writes of the last pass.
-        // Revisions are read before objects: those may be newer, never older.
+        // Observe the Deployment. Read the revisions of the caches first, so that all objects
+        // that are read afterwards are at least as new as these revisions.
         let caches = &self.context.caches;
-        let own = caches.deployments.revision();
-        let observed = caches.replica_sets.revision();
+        let deployment_cache_revision = caches.deployments.revision();
+        let replica_set_cache_revision = caches.replica_sets.revision();
         let Some(deployment) = caches.deployments.get(key) else {
-            self.expectations.forget(key);
-            self.own.forget(key);
+            self.replica_set_expectations.forget(key);
+            self.deployment_expectations.forget(key);
             return Ok(Next::OnChange);
         };
-        let wait = self.own.wait(key, own, |_| false);
-        if let Some(wait) = wait.or_else(|| self.expectations.wait(key, observed, |_| false)) {
-            return Ok(Next::After(wait));
+
+        // Wait until the caches show the writes of the last pass.
+        let cache_delay =
+            self.delay_for_stale_caches(key, deployment_cache_revision, replica_set_cache_revision);
+        if let Some(delay) = cache_delay {
+            return Ok(Next::After(delay));
         }
 
-        // Claim: find its sets. The one with the current template is new, all others are old.
-        let Some(mut sets) = self.claim_sets(key, &deployment).await? else {
+        // Claim the Deployment's ReplicaSets, and find out which of them has the current template.
+        let Some(mut replica_sets) = self.claim_replica_sets(key, &deployment).await? else {
             return Ok(Next::OnChange);
         };
+
+        // A terminating Deployment does not continue its rollout. It only reports its status.
         if meta::is_deleting(&deployment.metadata) {
-            return self.write_status(key, &deployment, &sets, Outcome::Looked).await;
+            let outcome = CreationOutcome::NotAttempted;
+            return self.report_status(key, &deployment, &replica_sets, outcome).await;
         }
-        if self.mark_revision(key, &deployment, &mut sets).await? {
+
+        // Update the revision annotations. If this writes the Deployment, the cached Deployment
+        // is outdated. The watch event for the write then triggers the next pass.
+        let wrote_deployment = self.mark_revision(key, &deployment, &mut replica_sets).await?;
+        if wrote_deployment {
             return Ok(Next::OnChange);
         }
 
-        // Plan and apply one step of the rollout.
-        match plan_rollout(&deployment, &sets, || self.old_pods_running(&sets)) {
-            Step::Create(replicas) => self.create_set(key, &deployment, &sets, replicas).await,
-            Step::Resize(sizes) => {
-                self.resize_sets(key, &deployment, sizes).await?;
+        // Plan the next step of the rollout, and apply this step.
+        let step = plan_rollout(&deployment, &replica_sets, || self.has_old_pods(&replica_sets));
+        match step {
+            RolloutStep::Create(replicas) => {
+                self.create_replica_set(key, &deployment, &replica_sets, replicas).await
+            }
+            RolloutStep::Resize(resizes) => {
+                self.resize_replica_sets(key, &deployment, resizes).await?;
                 Ok(Next::OnChange)
             }
-            // Report, now that nothing is about to change.
-            Step::Wait => {
-                let next = self.write_status(key, &deployment, &sets, Outcome::Looked).await?;
-                self.delete_surplus(key, &deployment, &sets).await?;
+            RolloutStep::Wait => {
+                // No ReplicaSet is about to change, so report the status and clean up.
+                let outcome = CreationOutcome::NotAttempted;
+                let next = self.report_status(key, &deployment, &replica_sets, outcome).await?;
+                self.delete_old_replica_sets(key, &deployment, &replica_sets).await?;
                 Ok(next)
             }
         }
     }
+}
+
+impl DeploymentController {
+    /// Creates the controller and its work queue. Changes in the caches add Deployments to the
+    /// queue.
+    pub(crate) fn new(context: &Context) -> (Arc<Self>, Queue<Key>) {
+        // A Deployment needs a pass when it changes, when one of its ReplicaSets changes, and when
+        // it could adopt a ReplicaSet.
+        let queue = Queue::new();
+        let caches = &context.caches;
+        queue.reconciles(&caches.deployments);
+        queue.owns::<Deployment>(&caches.replica_sets);
+        queue.adopts(&caches.replica_sets, &caches.deployments, selects_replica_set);
+        watch_pods_for_recreate(&queue, context);
+
+        let controller = Self {
+            context: context.clone(),
+            replica_set_expectations: Expectations::new(),
+            deployment_expectations: Expectations::new(),
+        };
+        (Arc::new(controller), queue)
+    }
+
+    /// Returns the longest time that the pass must wait for the caches to show the writes of the
+    /// last pass. Returns `None` if the caches already show these writes.
+    fn delay_for_stale_caches(
+        &self,
+        key: &Key,
+        deployment_cache_revision: u64,
+        replica_set_cache_revision: u64,
+    ) -> Option<Duration> {
+        // This controller records no deletions in its expectations, so it waits for no deletion.
+        let awaits_deletion = |_uid: &str| false;
+        let deployment_delay = self.deployment_expectations.time_to_wait(
+            key,
+            deployment_cache_revision,
+            awaits_deletion,
+        );
+        if deployment_delay.is_some() {
+            return deployment_delay;
+        }
+        self.replica_set_expectations.time_to_wait(key, replica_set_cache_revision, awaits_deletion)
+    }
+
+    /// Adopts and releases ReplicaSets according to the Deployment's selector, and returns the
+    /// ReplicaSets that the Deployment owns afterwards. Returns `None` if the selector is missing
+    /// or empty.
+    async fn claim_replica_sets(
+        &self,
+        key: &Key,
+        deployment: &Deployment,
+    ) -> Result<Option<OwnedReplicaSets>, Error> {
+        let Some(spec) = &deployment.spec else { return Ok(None) };
+        let selector = meta::selector(&spec.selector)?;
+        if selector.selects_all() {
+            let text = "This deployment is selecting all pods. A non-empty selector is required.";
+            self.context.record_event(COMPONENT, deployment, Warning, "SelectingAll", text.into());
+            return Ok(None);
+        }
+
+        let uid = meta::uid(&deployment.metadata);
+        let is_terminating = meta::is_deleting(&deployment.metadata);
+        let candidates = self.context.caches.replica_sets.in_namespace(&key.namespace);
+        let claim = plan_claim(uid, is_terminating, &selector, candidates);
+        let owned = apply_claim(&self.context.client, deployment, claim).await?;
+        Ok(Some(OwnedReplicaSets::classify(deployment, owned)))
+    }
+
+    /// Gives the new ReplicaSet the highest revision number, and copies this number to the
+    /// Deployment. The new ReplicaSet also gets the Deployment's annotations and
+    /// `minReadySeconds`. Returns true if the function wrote the Deployment.
+    async fn mark_revision(
+        &self,
+        key: &Key,
+        deployment: &Deployment,
+        replica_sets: &mut OwnedReplicaSets,
+    ) -> Result<bool, Error> {
+        let Some(new) = &replica_sets.new else { return Ok(false) };
+
+        // Compute the annotations and the `minReadySeconds` that the new ReplicaSet must have.
+        let next_revision = revision::next_revision(replica_sets);
+        let annotations = revision::desired_annotations(deployment, new, next_revision);
+        let current_revision = annotations.get(REVISION).cloned().unwrap_or_default();
+        let desired_min_ready = spec::min_ready_seconds(deployment);
+
+        // Update the new ReplicaSet if its annotations or its `minReadySeconds` differ.
+        let is_outdated = new.metadata.annotations.as_ref() != Some(&annotations)
+            || spec::replica_set_min_ready_seconds(new) != desired_min_ready;
+        if is_outdated {
+            let mut desired = ReplicaSet::clone(new);
+            desired.metadata.annotations = Some(annotations);
+            if let Some(spec) = &mut desired.spec {
+                spec.min_ready_seconds = desired_min_ready;
+            }
+            // Continue the pass after this write. A webhook may undo the change every time, and
+            // the rollout must still advance.
+            let updated = self.update_replica_set(key, &desired).await?;
+            replica_sets.new = Some(Arc::new(updated));
+        }
+
+        // The Deployment must have the same revision number as its new ReplicaSet.
+        if meta::annotation(&deployment.metadata, REVISION) == Some(current_revision.as_str()) {
+            return Ok(false);
+        }
+        self.write_deployment_revision(key, &current_revision).await?;
+        Ok(true)
+    }
+
+    /// Sets the Deployment's annotation `deployment.kubernetes.io/revision` to `revision`.
+    async fn write_deployment_revision(&self, key: &Key, revision: &str) -> Result<(), Error> {
+        // Patch the `status` subresource, because a normal patch of an annotation would increase
+        // the Deployment's generation.
+        let patch = json!({ "metadata": { "annotations": { REVISION: revision } } });
+        let api = self.context.api_in::<Deployment>(&key.namespace);
+        let result =
+            api.patch_status(&key.name, &PatchParams::default(), &Patch::Merge(&patch)).await;
+        let patched = result.doing(|| format!("set revision of deployment {key}"))?;
+        self.deployment_expectations.expect_write(key, &patched.metadata);
+        Ok(())
+    }
+
+    /// Returns true if an old ReplicaSet still has a pod that has neither succeeded nor failed.
+    fn has_old_pods(&self, replica_sets: &OwnedReplicaSets) -> bool {
+        let pod_cache = &self.context.caches.pods;
+        replica_sets.old.iter().any(|replica_set| {
+            let old_pods =
+                pod_cache.by_index_term(&pods::controlled_by_term(&replica_set.metadata));
+            old_pods.iter().any(|pod| !pods::is_terminal(pod))
+        })
+    }
+
+    /// Creates the ReplicaSet for the Deployment's current template, with `replicas` pods. The
+    /// outcome is reported in the Deployment's status.
+    async fn create_replica_set(
+        &self,
+        key: &Key,
+        deployment: &Deployment,
+        replica_sets: &OwnedReplicaSets,
+        replicas: i32,
+    ) -> Result<Next, Error> {
+        let Some(template) = spec::template(deployment) else { return Ok(Next::OnChange) };
+        let next_revision = revision::next_revision(replica_sets);
+        let desired = revision::build_replica_set(deployment, template, replicas, next_revision)?;
+        let name = meta::name(&desired.metadata);
+
+        let api = self.context.api_in::<ReplicaSet>(&key.namespace);
+        match api.create(&PostParams::default(), &desired).await {
+            Ok(created) => {
+                self.replica_set_expectations.expect_write(key, &created.metadata);
+                if replicas > 0 {
+                    self.record_scaling_event(deployment, name, 0, replicas);
+                }
+                let outcome = CreationOutcome::Created { name };
+                self.report_status(key, deployment, replica_sets, outcome).await?;
+                Ok(Next::OnChange)
+            }
+            Err(err) if is_already_exists(&err) => {
+                // The name ends with a hash of the template and of `status.collisionCount`. After a
+                // collision, increase this count, so that the next pass tries another name.
+                if self.is_name_collision(key, deployment, name) {
+                    let outcome = CreationOutcome::NameCollision;
+                    self.report_status(key, deployment, replica_sets, outcome).await?;
+                }
+                Err(err).doing(|| format!("create replica set {name}"))
+            }
+            // A terminating namespace accepts no new objects, so a retry would be useless.
+            Err(err) if is_namespace_terminating(&err) => Ok(Next::OnChange),
+            Err(err) => {
+                // Report any other error both in an Event and in the Deployment's status.
+                let error = chain(&err);
+                let message = format!("Failed to create new replica set {name:?}: {error}");
+                let reason = reasons::REPLICA_SET_CREATE_ERROR;
+                self.context.record_event(COMPONENT, deployment, Warning, reason, message);
+
+                let outcome = CreationOutcome::Failed { name, error: &error };
+                self.report_status(key, deployment, replica_sets, outcome).await?;
+                Err(err).doing(|| format!("create replica set {name}"))
+            }
+        }
+    }
+
+    /// Returns true if the existing ReplicaSet `name` does not belong to the Deployment, or has
+    /// another pod template. The Deployment then needs another name for its new ReplicaSet.
+    fn is_name_collision(&self, key: &Key, deployment: &Deployment, name: &str) -> bool {
+        let existing_key = Key::new(&key.namespace, name);
+        let Some(existing) = self.context.caches.replica_sets.get(&existing_key) else {
+            // A ReplicaSet that is not in the cache was either just deleted or just created. In the
+            // second case, a later pass may still adopt the ReplicaSet.
+            return false;
+        };
+
+        let is_owned = meta::is_controlled_by(&existing.metadata, meta::uid(&deployment.metadata));
+        if !is_owned {
+            return true;
+        }
+
+        // Only a ReplicaSet with the current template is classified as new.
+        OwnedReplicaSets::classify(deployment, vec![existing]).new.is_none()
+    }
+
+    /// Sets `spec.replicas` of each ReplicaSet in `resizes`.
+    async fn resize_replica_sets(
+        &self,
+        key: &Key,
+        deployment: &Deployment,
+        resizes: Vec<Resize>,
+    ) -> Result<(), Error> {
+        for Resize { replica_set, replicas } in resizes {
+            let mut desired = ReplicaSet::clone(&replica_set);
+            if let Some(spec) = &mut desired.spec {
+                spec.replicas = Some(replicas);
+            }
+
+            // Record the Deployment's current size in annotations, so that a later pass notices
+            // when the Deployment is scaled.
+            let annotations = desired.metadata.annotations.get_or_insert_default();
+            annotations.extend(revision::size_annotations(deployment));
+            self.update_replica_set(key, &desired).await?;
+
+            // Record no Event if the update changed only the annotations.
+            let previous_replicas = replica_set_size(&replica_set);
+            if previous_replicas != replicas {
+                let name = meta::name(&replica_set.metadata);
+                self.record_scaling_event(deployment, name, previous_replicas, replicas);
+            }
+        }
+        Ok(())
+    }
+
+    /// Writes a ReplicaSet, and returns the stored version. The API server rejects the write if
+    /// another client has changed the ReplicaSet since it was read.
+    async fn update_replica_set(
+        &self,
+        key: &Key,
+        desired: &ReplicaSet,
+    ) -> Result<ReplicaSet, Error> {
+        let name = meta::name(&desired.metadata);
+        let api = self.context.api_in::<ReplicaSet>(&key.namespace);
+        let result = api.replace(name, &PostParams::default(), desired).await;
+        let updated = result.doing(|| format!("update replica set {}/{name}", key.namespace))?;
+        self.replica_set_expectations.expect_write(key, &updated.metadata);
+        Ok(updated)
+    }
+
+    /// Records an Event on the Deployment, which says that the ReplicaSet `name` was resized.
+    fn record_scaling_event(&self, deployment: &Deployment, name: &str, from: i32, to: i32) {
+        let direction = if to > from { "up" } else { "down" };
+        let message = format!("Scaled {direction} replica set {name} from {from} to {to}");
+        self.context.record_event(COMPONENT, deployment, Normal, "ScalingReplicaSet", message);
+    }
+
+    /// Computes the Deployment's status, and writes the status if it has changed. The result says
+    /// when the Deployment needs its next pass.
+    async fn report_status(
+        &self,
+        key: &Key,
+        deployment: &Deployment,
+        replica_sets: &OwnedReplicaSets,
+        outcome: CreationOutcome<'_>,
+    ) -> Result<Next, Error> {
+        let plan = plan_status(deployment, replica_sets, outcome, meta::now());
+
+        let is_up_to_date =
+            deployment.status.as_ref().is_some_and(|observed| equal(observed, &plan.status));
+        if !is_up_to_date {
+            let desired = Deployment { status: Some(plan.status), ..deployment.clone() };
+            let updated = self.context.write_status("deployment", key, &desired).await?;
+            self.deployment_expectations.expect_write(key, &updated.metadata);
+        }
+        Ok(plan.recheck_after.into())
+    }
+
+    /// Deletes the old ReplicaSets that exceed the Deployment's `revisionHistoryLimit`. This is
+    /// done only if the rollout is complete or paused.
+    async fn delete_old_replica_sets(
+        &self,
+        key: &Key,
+        deployment: &Deployment,
+        replica_sets: &OwnedReplicaSets,
+    ) -> Result<(), Error> {
+        // Keep the old ReplicaSets during a rollout. The strategy `Recreate` waits for the old
+        // pods to stop, and it finds these pods through their ReplicaSets.
+        if !is_rollout_complete(deployment, replica_sets) && !spec::is_paused(deployment) {
+            return Ok(());
+        }
+
+        for replica_set in plan_cleanup(deployment, replica_sets) {
+            let name = meta::name(&replica_set.metadata);
+            // The precondition makes the deletion fail if another client has changed the
+            // ReplicaSet in the meantime, for example by scaling it up.
+            let result = self.context.delete(&*replica_set, meta::unchanged_preconditions).await;
+            result.doing(|| format!("delete replica set {}/{name}", key.namespace))?;
+        }
+        Ok(())
+    }
+}
+
+/// Returns true if the Deployment's status says that the rollout of the current spec is complete.
+fn is_rollout_complete(deployment: &Deployment, replica_sets: &OwnedReplicaSets) -> bool {
+    let Some(status) = &deployment.status else { return false };
+    let status_is_current = status.observed_generation >= deployment.metadata.generation;
+    replica_sets.new.is_some()
+        && status_is_current
+        && plan_status::all_pods_updated_and_available(spec::desired_pod_count(deployment), status)
+}
+
+/// Returns true if the Deployment's selector matches the labels of the ReplicaSet.
+fn selects_replica_set(deployment: &Deployment, replica_set: &ReplicaSet) -> bool {
+    let Some(spec) = &deployment.spec else { return false };
+    let Ok(selector) = meta::selector(&spec.selector) else { return false };
+    meta::selects(&selector, &replica_set.metadata)
+}
+
+/// Makes `queue` receive a Deployment with the strategy `Recreate` whenever one of its pods stops.
+/// Such a Deployment creates new pods only after its last old pod has stopped.
+fn watch_pods_for_recreate(queue: &Queue<Key>, context: &Context) {
+    let caches = Arc::clone(&context.caches);
+    queue.watches(&context.caches.pods, move |old, new| {
+        let pod = old?;
+        let has_just_stopped = match new {
+            Some(changed) => pods::is_terminal(changed) && !pods::is_terminal(pod),
+            // A pod without a new state was deleted.
+            None => true,
+        };
+        if has_just_stopped { find_recreate_deployment(&caches, pod) } else { None }
+    });
+}
+
+/// Follows the owner references from a pod through its ReplicaSet to its Deployment. Returns the
+/// Deployment's key only if the Deployment has the strategy `Recreate`.
+fn find_recreate_deployment(caches: &Caches, pod: &Pod) -> Option<Key> {
+    let replica_set_key = meta::controller_key::<ReplicaSet>(&pod.metadata)?;
+    let replica_set = caches.replica_sets.get(&replica_set_key)?;
+
+    let deployment_key = meta::controller_key::<Deployment>(&replica_set.metadata)?;
+    let deployment = caches.deployments.get(&deployment_key)?;
+
+    spec::uses_recreate_strategy(&deployment).then_some(deployment_key)
 }
 
 #[cfg(test)]
@@ -343,54 +464,64 @@ mod tests {
 
     #[tokio::test]
     async fn a_set_is_scaled_though_its_annotations_stay_outdated() {
-        let (client, asked) = testing::server([200]);
+        let (client, sent_requests) = testing::fake_server([200]);
         let context = testing::context(client);
         let mut deployment = fixtures::deployment(2, "web:1");
         deployment.metadata.annotations = labels(&[(REVISION, "1"), ("changed-by", "jane")]);
         deployment.spec.as_mut().unwrap().selector.match_labels = labels(&[("app", "web")]);
-        let mut set = Arc::unwrap_or_clone(fixtures::set("web:1", 1, 1));
+        let mut set = Arc::unwrap_or_clone(fixtures::replica_set("web:1", 1, 1));
         set.metadata.labels = labels(&[("app", "web")]);
         context.caches.deployments.apply(deployment);
         context.caches.replica_sets.apply(set);
-        Deployments::new(&context).0.pass(&Key::new("default", "web")).await.unwrap();
-        assert_eq!(asked.lock().last().unwrap().1["spec"]["replicas"], 2);
+        DeploymentController::new(&context).0.pass(&Key::new("default", "web")).await.unwrap();
+        assert_eq!(sent_requests.lock().last().unwrap().1["spec"]["replicas"], 2);
     }
 
     #[tokio::test]
     async fn old_sets_stay_until_the_current_rollout_is_complete() {
         for (observed, has_new, deletions) in [(2, true, 1), (1, true, 0), (2, false, 0)] {
-            let (client, asked) = testing::server([404]);
-            let (controller, _) = Deployments::new(&testing::context(client));
-            let mut deployment = fixtures::with_strategy(0, "web:2", "Recreate");
+            let (client, sent_requests) = testing::fake_server([404]);
+            let (controller, _) = DeploymentController::new(&testing::context(client));
+            let mut deployment = fixtures::deployment_with_strategy(0, "web:2", "Recreate");
             deployment.metadata.generation = Some(2);
             deployment.spec.as_mut().unwrap().revision_history_limit = Some(0);
             deployment.status.get_or_insert_default().observed_generation = Some(observed);
-            let mut old = fixtures::set("web:1", 0, 0);
+            let mut old = fixtures::replica_set("web:1", 0, 0);
             Arc::make_mut(&mut old).metadata.generation = None;
-            let sets = Sets { new: has_new.then(|| fixtures::set("web:2", 0, 0)), old: vec![old] };
+            let sets = OwnedReplicaSets {
+                new: has_new.then(|| fixtures::replica_set("web:2", 0, 0)),
+                old: vec![old],
+            };
             let key = Key::new("default", "web");
-            controller.delete_surplus(&key, &deployment, &sets).await.unwrap();
-            assert_eq!(asked.lock().len(), deletions, "{observed} {has_new}");
+            controller.delete_old_replica_sets(&key, &deployment, &sets).await.unwrap();
+            assert_eq!(sent_requests.lock().len(), deletions, "{observed} {has_new}");
         }
     }
 
     #[tokio::test]
     async fn only_a_set_that_still_has_the_name_is_a_collision() {
-        for (is_there, collisions) in [(false, None), (true, Some(1))] {
-            let (client, asked) = testing::server([409, 200]);
+        for (name_is_taken, collisions) in [(false, None), (true, Some(1))] {
+            let (client, sent_requests) = testing::fake_server([409, 200]);
             let context = testing::context(client);
             let deployment = fixtures::deployment(1, "web:1");
-            if is_there {
+            if name_is_taken {
                 let template = spec::template(&deployment).unwrap();
-                let mut set = revision::new_set(&deployment, template, 1, 1).unwrap();
+                let mut set = revision::build_replica_set(&deployment, template, 1, 1).unwrap();
                 set.metadata.owner_references = Some(testing::controlled_by("Deployment", "other"));
                 context.caches.replica_sets.apply(set);
             }
             let key = Key::new("default", "web");
-            let sets = Sets::of(&deployment, Vec::new());
-            Deployments::new(&context).0.create_set(&key, &deployment, &sets, 1).await.unwrap_err();
-            let asked = asked.lock();
-            assert_eq!(asked.last().unwrap().1["status"]["collisionCount"].as_i64(), collisions);
+            let sets = OwnedReplicaSets::classify(&deployment, Vec::new());
+            DeploymentController::new(&context)
+                .0
+                .create_replica_set(&key, &deployment, &sets, 1)
+                .await
+                .unwrap_err();
+            let sent_requests = sent_requests.lock();
+            assert_eq!(
+                sent_requests.last().unwrap().1["status"]["collisionCount"].as_i64(),
+                collisions
+            );
         }
     }
 }

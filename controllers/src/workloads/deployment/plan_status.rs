@@ -8,201 +8,302 @@
 use std::time::Duration;
 
 use jiff::Timestamp;
-use k8s_openapi::api::apps::v1::{Deployment, DeploymentCondition, DeploymentStatus, ReplicaSet};
+use k8s_openapi::api::apps::v1::{
+    Deployment, DeploymentCondition, DeploymentStatus, ReplicaSetCondition,
+};
 use skiff_api::conditions;
 use skiff_api::reasons;
 
-use super::revision::Sets;
-use super::spec::{self, actual, available, max_unavailable, progress_deadline, replicas, size};
+use super::revision::OwnedReplicaSets;
+use super::spec::{
+    self, available_pod_count, desired_pod_count, live_pod_count, max_unavailable,
+    progress_deadline, ready_pod_count, replica_set_size, terminating_pod_count,
+};
 use crate::framework::meta;
 
 const AVAILABLE: &str = "Available";
 const PROGRESSING: &str = "Progressing";
 const REPLICA_FAILURE: &str = "ReplicaFailure";
 
-/// Result of this pass that the sets do not show.
+/// The reason of the `Progressing` condition after a rollout has completed.
+const NEW_REPLICA_SET_AVAILABLE: &str = "NewReplicaSetAvailable";
+/// The reason of the `Progressing` condition while the Deployment is paused.
+const DEPLOYMENT_PAUSED: &str = "DeploymentPaused";
+
+/// The outcome of this pass's attempt to create the new ReplicaSet. The status needs this outcome,
+/// because the observed ReplicaSets do not show it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Outcome<'a> {
-    /// Nothing: the pass only read.
-    Looked,
-    /// The new set was created.
-    Created(&'a str),
-    /// The new set could not be created, for this reason.
-    CreateFailed(&'a str, &'a str),
-    /// Another template has taken the new set's name.
-    Collided,
+pub(crate) enum CreationOutcome<'a> {
+    /// The pass did not try to create a ReplicaSet.
+    NotAttempted,
+    /// The pass created the new ReplicaSet with this name.
+    Created { name: &'a str },
+    /// The request to create the ReplicaSet `name` failed with this error.
+    Failed { name: &'a str, error: &'a str },
+    /// An unrelated ReplicaSet already has the name that the new ReplicaSet would get.
+    NameCollision,
 }
 
-/// The status that follows from the sets, and the time until it changes without an
-/// event.
+/// The status that a Deployment should have, and the time after which to compute it again.
+#[derive(Debug, PartialEq)]
+pub(crate) struct StatusPlan {
+    pub(crate) status: DeploymentStatus,
+    /// The time until the progress deadline has passed, or `None` if no deadline is running. The
+    /// status then changes although no watch event arrives.
+    pub(crate) recheck_after: Option<Duration>,
+}
+
+/// Computes the status that the Deployment should have at the time `now`.
 pub(crate) fn plan_status(
     deployment: &Deployment,
-    sets: &Sets,
-    outcome: Outcome<'_>,
+    replica_sets: &OwnedReplicaSets,
+    outcome: CreationOutcome<'_>,
     now: Timestamp,
-) -> (DeploymentStatus, Option<Duration>) {
-    let known = deployment.status.clone().unwrap_or_default();
-    let mut status = counts(deployment, sets, &known);
-    let mut conditions = Conditions { list: known.conditions.clone().unwrap_or_default(), now };
-    let desired = replicas(deployment);
-    if count(status.available_replicas) >= desired.saturating_sub(max_unavailable(deployment)) {
-        let message = "Deployment has minimum availability.";
-        conditions.set(AVAILABLE, "True", "MinimumReplicasAvailable", message);
-    } else {
-        let message = "Deployment does not have minimum availability.";
-        conditions.set(AVAILABLE, "False", "MinimumReplicasUnavailable", message);
-    }
-    let next = match progress_deadline(deployment) {
-        Some(deadline) => {
-            plan_progress(deployment, sets, outcome, &status, &mut conditions, deadline)
-        }
+) -> StatusPlan {
+    let previous = deployment.status.clone().unwrap_or_default();
+    let mut status = status_with_pod_counts(deployment, replica_sets, &previous);
+
+    // Start from the previous conditions, so that an unchanged condition keeps its timestamps.
+    let mut conditions =
+        ConditionEditor { list: previous.conditions.clone().unwrap_or_default(), now };
+    set_available_condition(deployment, &status, &mut conditions);
+
+    // Only a Deployment with a progress deadline has the `Progressing` condition.
+    let recheck_after = match progress_deadline(deployment) {
+        Some(deadline) => set_progressing_condition(
+            deployment,
+            replica_sets,
+            outcome,
+            &status,
+            &mut conditions,
+            deadline,
+        ),
         None => {
             conditions.remove(PROGRESSING);
             None
         }
     };
-    match replica_failure(sets) {
-        Some((reason, message)) => conditions.set(REPLICA_FAILURE, "True", reason, message),
-        None => conditions.remove(REPLICA_FAILURE),
-    }
-    if outcome == Outcome::Collided {
-        status.collision_count = Some(known.collision_count.unwrap_or(0).saturating_add(1));
-    }
+
+    copy_replica_failure_condition(replica_sets, &mut conditions);
     status.conditions = Some(conditions.list);
-    (status, next)
+
+    // A higher collision count gives the new ReplicaSet another name in the next pass.
+    if outcome == CreationOutcome::NameCollision {
+        status.collision_count = Some(previous.collision_count.unwrap_or(0).saturating_add(1));
+    }
+    StatusPlan { status, recheck_after }
 }
 
-fn counts(deployment: &Deployment, sets: &Sets, known: &DeploymentStatus) -> DeploymentStatus {
-    let sum = |of: fn(&ReplicaSet) -> i32| spec::sum(sets.all().map(|set| of(set)));
-    let total = sum(available);
-    let terminating =
-        sum(|set| set.status.as_ref().and_then(|status| status.terminating_replicas).unwrap_or(0));
+/// Adds up the pods of all ReplicaSets, and returns a status with these counts but no conditions.
+fn status_with_pod_counts(
+    deployment: &Deployment,
+    replica_sets: &OwnedReplicaSets,
+    previous: &DeploymentStatus,
+) -> DeploymentStatus {
+    // A pod counts as updated if it belongs to the new ReplicaSet.
+    let updated = match &replica_sets.new {
+        Some(new) => live_pod_count(new),
+        None => 0,
+    };
+
+    // A pod that a ReplicaSet should have, but has not created yet, counts as unavailable.
+    let available = replica_sets.sum_over_all(available_pod_count);
+    let total_size = replica_sets.sum_over_all(replica_set_size);
+    let unavailable = total_size.saturating_sub(available).max(0);
+
     DeploymentStatus {
         observed_generation: deployment.metadata.generation,
-        replicas: nonzero(sum(actual)),
-        updated_replicas: nonzero(sets.new.as_ref().map_or(0, |set| actual(set))),
-        ready_replicas: nonzero(sum(|set| {
-            set.status.as_ref().and_then(|status| status.ready_replicas).unwrap_or(0)
-        })),
-        available_replicas: nonzero(total),
-        unavailable_replicas: nonzero(sum(size).saturating_sub(total).max(0)),
-        terminating_replicas: Some(terminating),
-        collision_count: known.collision_count,
+        replicas: none_if_zero(replica_sets.sum_over_all(live_pod_count)),
+        updated_replicas: none_if_zero(updated),
+        ready_replicas: none_if_zero(replica_sets.sum_over_all(ready_pod_count)),
+        available_replicas: none_if_zero(available),
+        unavailable_replicas: none_if_zero(unavailable),
+        terminating_replicas: Some(replica_sets.sum_over_all(terminating_pod_count)),
+        collision_count: previous.collision_count,
         conditions: None,
     }
 }
 
-fn plan_progress(
+/// Sets the `Available` condition. It is true if at least `replicas - maxUnavailable` pods are
+/// available.
+fn set_available_condition(
     deployment: &Deployment,
-    sets: &Sets,
-    outcome: Outcome<'_>,
     status: &DeploymentStatus,
-    conditions: &mut Conditions,
+    conditions: &mut ConditionEditor,
+) {
+    let min_available = desired_pod_count(deployment).saturating_sub(max_unavailable(deployment));
+    if zero_if_none(status.available_replicas) >= min_available {
+        let message = "Deployment has minimum availability.";
+        conditions.set_if_changed(AVAILABLE, "True", "MinimumReplicasAvailable", message);
+    } else {
+        let message = "Deployment does not have minimum availability.";
+        conditions.set_if_changed(AVAILABLE, "False", "MinimumReplicasUnavailable", message);
+    }
+}
+
+/// Sets the `Progressing` condition. Returns the time until the progress deadline has passed, or
+/// `None` if no deadline is running.
+fn set_progressing_condition(
+    deployment: &Deployment,
+    replica_sets: &OwnedReplicaSets,
+    outcome: CreationOutcome<'_>,
+    status: &DeploymentStatus,
+    conditions: &mut ConditionEditor,
     deadline: Duration,
 ) -> Option<Duration> {
-    let subject = match &sets.new {
+    // If this pass created the new ReplicaSet or failed to create it, report only that.
+    match outcome {
+        CreationOutcome::Created { name } => {
+            let message = format!("Created new replica set {name:?}");
+            conditions.set_if_changed(PROGRESSING, "True", "NewReplicaSetCreated", &message);
+            return None;
+        }
+        CreationOutcome::Failed { name, error } => {
+            let message = format!("Failed to create new replica set {name:?}: {error}");
+            let reason = reasons::REPLICA_SET_CREATE_ERROR;
+            conditions.set_if_changed(PROGRESSING, "False", reason, &message);
+            return None;
+        }
+        CreationOutcome::NotAttempted | CreationOutcome::NameCollision => {}
+    }
+
+    // The deadline does not run during a pause. A deadline that has already passed stays reported.
+    if spec::is_paused(deployment) {
+        if conditions.reason_of(PROGRESSING) != Some(reasons::PROGRESS_DEADLINE_EXCEEDED) {
+            let message = "Deployment is paused";
+            conditions.set_if_changed(PROGRESSING, "Unknown", DEPLOYMENT_PAUSED, message);
+        }
+        return None;
+    }
+
+    // When the pause is over, the new reason renews `lastUpdateTime`, which restarts the deadline.
+    if conditions.reason_of(PROGRESSING) == Some(DEPLOYMENT_PAUSED) {
+        let message = "Deployment is resumed";
+        conditions.set_if_changed(PROGRESSING, "Unknown", "DeploymentResumed", message);
+    }
+
+    // The new ReplicaSet can exist before the condition does, for example after an adoption.
+    if conditions.get(PROGRESSING).is_none()
+        && let Some(new) = &replica_sets.new
+    {
+        let message = format!("Found new replica set {:?}", meta::name(&new.metadata));
+        conditions.set_if_changed(PROGRESSING, "True", "FoundNewReplicaSet", &message);
+    }
+
+    track_rollout_progress(deployment, replica_sets, status, conditions, deadline)
+}
+
+/// Reports in the `Progressing` condition whether the rollout has completed, advanced or stalled.
+/// Returns the time until the progress deadline has passed, or `None` if no deadline is running.
+fn track_rollout_progress(
+    deployment: &Deployment,
+    replica_sets: &OwnedReplicaSets,
+    status: &DeploymentStatus,
+    conditions: &mut ConditionEditor,
+    deadline: Duration,
+) -> Option<Duration> {
+    // A completed rollout stays complete. If a pod is lost later, only `Available` changes.
+    let was_complete = conditions.reason_of(PROGRESSING) == Some(NEW_REPLICA_SET_AVAILABLE);
+    if was_complete && status.replicas == status.updated_replicas {
+        return None;
+    }
+
+    // The messages are about the new ReplicaSet. Without one, they are about the Deployment.
+    let subject = match &replica_sets.new {
         Some(new) => format!("ReplicaSet {:?}", meta::name(&new.metadata)),
         None => format!("Deployment {:?}", meta::name(&deployment.metadata)),
     };
-    match outcome {
-        Outcome::Created(name) => {
-            let message = format!("Created new replica set {name:?}");
-            conditions.set(PROGRESSING, "True", "NewReplicaSetCreated", &message);
-            return None;
-        }
-        Outcome::CreateFailed(name, error) => {
-            let message = format!("Failed to create new replica set {name:?}: {error}");
-            conditions.set(PROGRESSING, "False", reasons::REPLICA_SET_CREATE_ERROR, &message);
-            return None;
-        }
-        Outcome::Looked | Outcome::Collided => {}
-    }
-    if spec::is_paused(deployment) {
-        if conditions.reason(PROGRESSING) != Some(reasons::PROGRESS_DEADLINE_EXCEEDED) {
-            conditions.set(PROGRESSING, "Unknown", "DeploymentPaused", "Deployment is paused");
-        }
-        return None;
-    }
-    if conditions.reason(PROGRESSING) == Some("DeploymentPaused") {
-        conditions.set(PROGRESSING, "Unknown", "DeploymentResumed", "Deployment is resumed");
-    }
-    let known = deployment.status.clone().unwrap_or_default();
-    if conditions.get(PROGRESSING).is_none()
-        && let Some(new) = &sets.new
-    {
-        let message = format!("Found new replica set {:?}", meta::name(&new.metadata));
-        conditions.set(PROGRESSING, "True", "FoundNewReplicaSet", &message);
-    }
-    let complete = is_complete(replicas(deployment), status);
-    let was_complete = conditions.reason(PROGRESSING) == Some("NewReplicaSetAvailable");
-    if was_complete && status.replicas == status.updated_replicas {
-        // Finished. A pod lost later changes only `Available`.
-        return None;
-    }
-    if complete {
+
+    if all_pods_updated_and_available(desired_pod_count(deployment), status) {
         let message = format!("{subject} has successfully progressed.");
-        conditions.renew(PROGRESSING, "NewReplicaSetAvailable", &message);
+        conditions.renew_as_true(PROGRESSING, NEW_REPLICA_SET_AVAILABLE, &message);
         return None;
     }
-    if has_progressed(&known, status) {
-        conditions.renew(PROGRESSING, "ReplicaSetUpdated", &format!("{subject} is progressing."));
+
+    // Any progress renews `lastUpdateTime`, which restarts the deadline.
+    let previous = deployment.status.clone().unwrap_or_default();
+    if has_progressed(&previous, status) {
+        let message = format!("{subject} is progressing.");
+        conditions.renew_as_true(PROGRESSING, "ReplicaSetUpdated", &message);
     }
-    let since =
-        conditions.get(PROGRESSING).and_then(|condition| condition.last_update_time.as_ref())?.0;
-    let waited = skiff_clock::elapsed(since, conditions.now);
-    if conditions.reason(PROGRESSING) == Some("NewReplicaSetAvailable") {
-        // The last rollout was complete; this one has not made progress yet.
+
+    // If the condition still describes the last completed rollout, the current rollout has not
+    // made progress yet. Its deadline has therefore not started.
+    if conditions.reason_of(PROGRESSING) == Some(NEW_REPLICA_SET_AVAILABLE) {
         return None;
     }
-    if waited < deadline {
-        // A second more, since API times are cut to whole seconds.
-        return Some(deadline.saturating_sub(waited).saturating_add(Duration::from_secs(1)));
+
+    // Compare the time since the last progress with the deadline.
+    let last_progress = conditions.get(PROGRESSING)?.last_update_time.as_ref()?.0;
+    let time_without_progress = skiff_clock::elapsed(last_progress, conditions.now);
+    if time_without_progress < deadline {
+        // Wait one second longer, because timestamps in the API are truncated to whole seconds.
+        let remaining = deadline.saturating_sub(time_without_progress);
+        return Some(remaining.saturating_add(Duration::from_secs(1)));
     }
+
     let message = format!("{subject} has timed out progressing.");
-    conditions.set(PROGRESSING, "False", reasons::PROGRESS_DEADLINE_EXCEEDED, &message);
+    conditions.set_if_changed(PROGRESSING, "False", reasons::PROGRESS_DEADLINE_EXCEEDED, &message);
     None
 }
 
-/// Whether all pods have the new template and are available.
-pub(crate) fn is_complete(desired: i32, status: &DeploymentStatus) -> bool {
-    [status.updated_replicas, status.replicas, status.available_replicas]
-        .into_iter()
-        .all(|replicas| count(replicas) == desired)
+/// Returns true if the status counts exactly `desired` pods, and all these pods have the current
+/// template and are available. The rollout is then complete.
+pub(crate) fn all_pods_updated_and_available(desired: i32, status: &DeploymentStatus) -> bool {
+    zero_if_none(status.updated_replicas) == desired
+        && zero_if_none(status.replicas) == desired
+        && zero_if_none(status.available_replicas) == desired
 }
 
-/// Whether `new` is nearer to completion than `old` in any count.
-fn has_progressed(old: &DeploymentStatus, new: &DeploymentStatus) -> bool {
-    let outdated = |status: &DeploymentStatus| {
-        count(status.replicas).saturating_sub(count(status.updated_replicas))
+/// Returns true if the rollout has advanced between the two statuses. Progress means more updated
+/// pods, fewer old pods, more ready pods or more available pods.
+fn has_progressed(previous: &DeploymentStatus, current: &DeploymentStatus) -> bool {
+    let old_pod_count = |status: &DeploymentStatus| {
+        zero_if_none(status.replicas).saturating_sub(zero_if_none(status.updated_replicas))
     };
-    count(new.updated_replicas) > count(old.updated_replicas)
-        || outdated(new) < outdated(old)
-        || count(new.ready_replicas) > count(old.ready_replicas)
-        || count(new.available_replicas) > count(old.available_replicas)
+    zero_if_none(current.updated_replicas) > zero_if_none(previous.updated_replicas)
+        || old_pod_count(current) < old_pod_count(previous)
+        || zero_if_none(current.ready_replicas) > zero_if_none(previous.ready_replicas)
+        || zero_if_none(current.available_replicas) > zero_if_none(previous.available_replicas)
 }
 
-/// Reason and message of a failure to create pods, first from the new set.
-fn replica_failure(sets: &Sets) -> Option<(&str, &str)> {
-    let failure = sets.new.iter().chain(&sets.old).find_map(|set| {
-        conditions::find(set.status.as_ref()?.conditions.as_ref()?, REPLICA_FAILURE)
-    })?;
-    Some((
-        failure.reason.as_deref().unwrap_or_default(),
-        failure.message.as_deref().unwrap_or_default(),
-    ))
+/// Copies the `ReplicaFailure` condition from a ReplicaSet to the Deployment. If no ReplicaSet has
+/// this condition, the Deployment's condition is removed.
+fn copy_replica_failure_condition(
+    replica_sets: &OwnedReplicaSets,
+    conditions: &mut ConditionEditor,
+) {
+    let Some(failure) = find_replica_failure(replica_sets) else {
+        conditions.remove(REPLICA_FAILURE);
+        return;
+    };
+    let reason = failure.reason.as_deref().unwrap_or_default();
+    let message = failure.message.as_deref().unwrap_or_default();
+    conditions.set_if_changed(REPLICA_FAILURE, "True", reason, message);
 }
 
-struct Conditions {
+/// Finds a `ReplicaFailure` condition in the ReplicaSets. The new ReplicaSet is searched first.
+fn find_replica_failure(replica_sets: &OwnedReplicaSets) -> Option<&ReplicaSetCondition> {
+    let mut new_then_old = replica_sets.new.iter().chain(&replica_sets.old);
+    new_then_old.find_map(|replica_set| {
+        let status = replica_set.status.as_ref()?;
+        conditions::find(status.conditions.as_ref()?, REPLICA_FAILURE)
+    })
+}
+
+/// Edits the conditions of a Deployment, and sets the timestamps of the changed conditions.
+struct ConditionEditor {
     list: Vec<DeploymentCondition>,
+    /// The time that is written into a changed condition.
     now: Timestamp,
 }
 
-impl Conditions {
+impl ConditionEditor {
     fn get(&self, type_: &str) -> Option<&DeploymentCondition> {
         conditions::find(&self.list, type_)
     }
 
-    fn reason(&self, type_: &str) -> Option<&str> {
+    fn reason_of(&self, type_: &str) -> Option<&str> {
         self.get(type_)?.reason.as_deref()
     }
 
@@ -210,25 +311,27 @@ impl Conditions {
         conditions::remove(&mut self.list, type_);
     }
 
-    /// Sets a condition. With the same status and reason it stays unchanged, which
-    /// avoids a needless write.
-    fn set(&mut self, type_: &str, status: &str, reason: &str, message: &str) {
-        let known = self.get(type_);
-        if known
-            .is_some_and(|known| known.status == status && known.reason.as_deref() == Some(reason))
+    /// Sets a condition, unless the condition already has this status and this reason. Keeping the
+    /// old message and timestamps avoids a needless write to the API server.
+    fn set_if_changed(&mut self, type_: &str, status: &str, reason: &str, message: &str) {
+        if let Some(existing) = self.get(type_)
+            && existing.status == status
+            && existing.reason.as_deref() == Some(reason)
         {
             return;
         }
-        self.put(type_, status, reason, message);
+        self.overwrite(type_, status, reason, message);
     }
 
-    /// Sets a condition to `True` and renews its update time.
-    fn renew(&mut self, type_: &str, reason: &str, message: &str) {
-        self.put(type_, "True", reason, message);
+    /// Sets a condition to `True`, and renews its `lastUpdateTime` even if nothing else changes.
+    fn renew_as_true(&mut self, type_: &str, reason: &str, message: &str) {
+        self.overwrite(type_, "True", reason, message);
     }
 
-    fn put(&mut self, type_: &str, status: &str, reason: &str, message: &str) {
-        let new = DeploymentCondition {
+    /// Replaces the condition of this type, and moves the condition to the end of the list. The
+    /// condition keeps its `lastTransitionTime` if its status stays the same.
+    fn overwrite(&mut self, type_: &str, status: &str, reason: &str, message: &str) {
+        let condition = DeploymentCondition {
             type_: type_.into(),
             status: status.into(),
             reason: Some(reason.into()),
@@ -236,16 +339,17 @@ impl Conditions {
             last_update_time: Some(meta::time(self.now)),
             last_transition_time: Some(meta::time(self.now)),
         };
-        conditions::set_last(&mut self.list, new);
+        conditions::set_last(&mut self.list, condition);
     }
 }
 
-fn count(replicas: Option<i32>) -> i32 {
-    replicas.unwrap_or(0)
+/// Reads a count from a status. A missing count means zero.
+fn zero_if_none(count: Option<i32>) -> i32 {
+    count.unwrap_or(0)
 }
 
-/// Zero counts are left out, as upstream leaves them out.
-fn nonzero(count: i32) -> Option<i32> {
+/// Converts a count for a status. A count of zero is omitted, as in Kubernetes.
+fn none_if_zero(count: i32) -> Option<i32> {
     (count != 0).then_some(count)
 }
 
@@ -257,9 +361,9 @@ mod tests {
 
     use super::*;
     use crate::testing::{at, typed};
-    use crate::workloads::deployment::fixtures::{deployment, set};
+    use crate::workloads::deployment::fixtures::{deployment, replica_set};
 
-    fn progressing(status: &DeploymentStatus) -> (&str, &str) {
+    fn progressing_status_and_reason(status: &DeploymentStatus) -> (&str, &str) {
         let conditions = status.conditions.as_ref().unwrap();
         let condition = conditions.iter().find(|condition| condition.type_ == PROGRESSING).unwrap();
         (condition.status.as_str(), condition.reason.as_deref().unwrap())
@@ -269,25 +373,39 @@ mod tests {
     fn progressing_follows_the_rollout() {
         let mut deployment = deployment(2, "web:2");
         let steps: [(&str, i64, Vec<_>, (&str, &str)); 7] = [
-            ("found", 10, vec![set("web:2", 2, 0)], ("True", "ReplicaSetUpdated")),
-            ("nothing new", 100, vec![set("web:2", 2, 0)], ("True", "ReplicaSetUpdated")),
-            ("one serves", 200, vec![set("web:2", 2, 1)], ("True", "ReplicaSetUpdated")),
-            ("in time still", 799, vec![set("web:2", 2, 1)], ("True", "ReplicaSetUpdated")),
-            ("stalled", 800, vec![set("web:2", 2, 1)], ("False", "ProgressDeadlineExceeded")),
-            ("done after all", 900, vec![set("web:2", 2, 2)], ("True", "NewReplicaSetAvailable")),
+            ("found", 10, vec![replica_set("web:2", 2, 0)], ("True", "ReplicaSetUpdated")),
+            ("nothing new", 100, vec![replica_set("web:2", 2, 0)], ("True", "ReplicaSetUpdated")),
+            ("one serves", 200, vec![replica_set("web:2", 2, 1)], ("True", "ReplicaSetUpdated")),
+            ("in time still", 799, vec![replica_set("web:2", 2, 1)], ("True", "ReplicaSetUpdated")),
+            (
+                "stalled",
+                800,
+                vec![replica_set("web:2", 2, 1)],
+                ("False", "ProgressDeadlineExceeded"),
+            ),
+            (
+                "done after all",
+                900,
+                vec![replica_set("web:2", 2, 2)],
+                ("True", "NewReplicaSetAvailable"),
+            ),
             (
                 "a pod lost later",
                 9_000,
-                vec![set("web:2", 2, 1)],
+                vec![replica_set("web:2", 2, 1)],
                 ("True", "NewReplicaSetAvailable"),
             ),
         ];
         for (name, second, owned, expected) in steps {
-            let sets = Sets::of(&deployment, owned);
-            let (status, _) = plan_status(&deployment, &sets, Outcome::Looked, at(second));
-            assert_eq!(progressing(&status), expected, "{name}");
+            let replica_sets = OwnedReplicaSets::classify(&deployment, owned);
+            let status =
+                plan_status(&deployment, &replica_sets, CreationOutcome::NotAttempted, at(second))
+                    .status;
+            assert_eq!(progressing_status_and_reason(&status), expected, "{name}");
             deployment.status = Some(status.clone());
-            let (again, _) = plan_status(&deployment, &sets, Outcome::Looked, at(second));
+            let again =
+                plan_status(&deployment, &replica_sets, CreationOutcome::NotAttempted, at(second))
+                    .status;
             assert_eq!(again, status, "{name}: nothing is written twice");
         }
     }
@@ -295,23 +413,31 @@ mod tests {
     #[test]
     fn the_next_pass_is_due_after_the_progress_deadline() {
         let mut deployment = deployment(2, "web:2");
-        let sets = Sets::of(&deployment, vec![set("web:2", 2, 0)]);
-        let (status, next) = plan_status(&deployment, &sets, Outcome::Looked, at(0));
-        assert_eq!(next, Some(Duration::from_secs(601)));
-        deployment.status = Some(status);
-        let (_, next) = plan_status(&deployment, &sets, Outcome::Looked, at(500));
-        assert_eq!(next, Some(Duration::from_secs(101)));
+        let replica_sets =
+            OwnedReplicaSets::classify(&deployment, vec![replica_set("web:2", 2, 0)]);
+        let plan = plan_status(&deployment, &replica_sets, CreationOutcome::NotAttempted, at(0));
+        assert_eq!(plan.recheck_after, Some(Duration::from_secs(601)));
+
+        deployment.status = Some(plan.status);
+        let plan = plan_status(&deployment, &replica_sets, CreationOutcome::NotAttempted, at(500));
+        assert_eq!(plan.recheck_after, Some(Duration::from_secs(101)));
+
         deployment.spec.as_mut().unwrap().progress_deadline_seconds = Some(i32::MAX);
-        let (status, next) = plan_status(&deployment, &sets, Outcome::Looked, at(500));
-        assert_eq!(next, None);
-        assert!(status.conditions.unwrap().iter().all(|condition| condition.type_ != PROGRESSING));
+        let plan = plan_status(&deployment, &replica_sets, CreationOutcome::NotAttempted, at(500));
+        assert_eq!(plan.recheck_after, None);
+        let conditions = plan.status.conditions.unwrap();
+        assert!(conditions.iter().all(|condition| condition.type_ != PROGRESSING));
     }
 
     #[test]
     fn counts_cover_all_sets() {
         let deployment = deployment(3, "web:2");
-        let sets = Sets::of(&deployment, vec![set("web:1", 2, 2), set("web:2", 2, 1)]);
-        let (status, _) = plan_status(&deployment, &sets, Outcome::Looked, at(0));
+        let replica_sets = OwnedReplicaSets::classify(
+            &deployment,
+            vec![replica_set("web:1", 2, 2), replica_set("web:2", 2, 1)],
+        );
+        let status =
+            plan_status(&deployment, &replica_sets, CreationOutcome::NotAttempted, at(0)).status;
         assert_eq!(status.replicas, Some(4));
         assert_eq!(status.updated_replicas, Some(2));
         assert_eq!(status.available_replicas, Some(3));
@@ -323,13 +449,18 @@ mod tests {
     #[test]
     fn a_complete_deployment_reports_its_pause() {
         let mut deployment = deployment(2, "web:2");
-        let sets = Sets::of(&deployment, vec![set("web:2", 2, 2)]);
+        let replica_sets =
+            OwnedReplicaSets::classify(&deployment, vec![replica_set("web:2", 2, 2)]);
         for (paused, reason) in [(true, "DeploymentPaused"), (false, "NewReplicaSetAvailable")] {
             deployment.spec.as_mut().unwrap().paused = Some(paused);
-            let (status, _) = plan_status(&deployment, &sets, Outcome::Looked, at(0));
-            assert_eq!(progressing(&status).1, reason);
+            let status =
+                plan_status(&deployment, &replica_sets, CreationOutcome::NotAttempted, at(0))
+                    .status;
+            assert_eq!(progressing_status_and_reason(&status).1, reason);
             deployment.status = Some(status.clone());
-            assert_eq!(plan_status(&deployment, &sets, Outcome::Looked, at(9)), (status, None));
+            let later =
+                plan_status(&deployment, &replica_sets, CreationOutcome::NotAttempted, at(9));
+            assert_eq!(later, StatusPlan { status, recheck_after: None });
         }
     }
 
@@ -350,15 +481,18 @@ mod tests {
     fn the_failure_of_a_set_is_reported_while_it_lasts() {
         let mut deployment = deployment(2, "web:2");
         for reason in [Some("FailedCreate"), Some("FailedDelete"), None] {
-            let mut set = set("web:2", 2, 0);
+            let mut set = replica_set("web:2", 2, 0);
             Arc::make_mut(&mut set).status.as_mut().unwrap().conditions = reason.map(|reason| {
                 typed(json!([{"type": REPLICA_FAILURE, "status": "True", "reason": reason, "message": "quota"}]))
             });
-            let sets = Sets::of(&deployment, vec![set]);
-            let (status, _) = plan_status(&deployment, &sets, Outcome::Looked, at(0));
-            let found = conditions::find(status.conditions.as_ref().unwrap(), REPLICA_FAILURE);
-            let said = found.and_then(|it| it.reason.as_deref().zip(it.message.as_deref()));
-            assert_eq!(said, reason.zip(Some("quota")));
+            let replica_sets = OwnedReplicaSets::classify(&deployment, vec![set]);
+            let status =
+                plan_status(&deployment, &replica_sets, CreationOutcome::NotAttempted, at(0))
+                    .status;
+            let condition = conditions::find(status.conditions.as_ref().unwrap(), REPLICA_FAILURE);
+            let reported = condition
+                .and_then(|failure| failure.reason.as_deref().zip(failure.message.as_deref()));
+            assert_eq!(reported, reason.zip(Some("quota")));
             deployment.status = Some(status);
         }
     }

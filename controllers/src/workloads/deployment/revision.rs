@@ -17,7 +17,7 @@ use sha2::{Digest, Sha256};
 use skiff_api::pod::same_spec;
 use skiff_api::shape::{Struct, canonicalize};
 
-use super::spec::{self, max_surge, replicas};
+use super::spec::{self, desired_pod_count, max_total_pod_count, replica_set_size, saturating_sum};
 use crate::framework::error::Error;
 use crate::framework::meta;
 
@@ -28,13 +28,13 @@ pub(crate) const REVISION: &str = "deployment.kubernetes.io/revision";
 /// Annotation: earlier positions of a ReplicaSet that came back.
 const REVISION_HISTORY: &str = "deployment.kubernetes.io/revision-history";
 /// Length limit of that annotation; the oldest positions go first.
-const LONGEST_HISTORY: usize = 2000;
+const MAX_HISTORY_BYTES: usize = 2000;
 /// Annotation: `spec.replicas` of the Deployment when the set was sized.
 const DESIRED_REPLICAS: &str = "deployment.kubernetes.io/desired-replicas";
 /// Annotation: the same plus the surge.
 const MAX_REPLICAS: &str = "deployment.kubernetes.io/max-replicas";
 /// Annotations that concern the Deployment itself, not its template.
-const NOT_COPIED: [&str; 6] = [
+const ANNOTATIONS_NOT_COPIED: [&str; 6] = [
     "kubectl.kubernetes.io/last-applied-configuration",
     REVISION,
     REVISION_HISTORY,
@@ -43,130 +43,178 @@ const NOT_COPIED: [&str; 6] = [
     "deprecated.deployment.rollback.to",
 ];
 /// Letters and digits that cannot spell words.
-const ALPHABET: &[u8; 27] = b"bcdfghjklmnpqrstvwxz2456789";
+const HASH_ALPHABET: &[u8; 27] = b"bcdfghjklmnpqrstvwxz2456789";
+/// The number of characters in a template hash.
+const HASH_LENGTH: usize = 10;
 
 /// The ReplicaSets of a Deployment, sorted by role.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub(crate) struct Sets {
+pub(crate) struct OwnedReplicaSets {
     /// The one with the Deployment's current template.
     pub(crate) new: Option<Arc<ReplicaSet>>,
     /// All others, oldest first.
     pub(crate) old: Vec<Arc<ReplicaSet>>,
 }
 
-impl Sets {
+impl OwnedReplicaSets {
     /// Sorts the sets that a Deployment owns. If several have its template, the one
     /// with the highest revision is the new one, then the oldest, so that all passes
     /// agree.
-    pub(crate) fn of(deployment: &Deployment, mut owned: Vec<Arc<ReplicaSet>>) -> Self {
-        owned.sort_by(|one, two| age(one).cmp(&age(two)));
-        let template = spec::template(deployment);
-        let same = |set: &ReplicaSet| template.is_some_and(|template| has_template(set, template));
-        let new = owned
-            .iter()
-            .enumerate()
-            .filter(|(_, set)| same(set))
-            .max_by_key(|(position, set)| (revision_of(&set.metadata), Reverse(*position)))
-            .map(|(position, _)| position);
-        let new = new.map(|position| owned.remove(position));
-        Self { new, old: owned }
+    pub(crate) fn classify(deployment: &Deployment, mut owned: Vec<Arc<ReplicaSet>>) -> Self {
+        owned.sort_by(|left, right| {
+            creation_time_and_name(left).cmp(&creation_time_and_name(right))
+        });
+
+        let Some(position) = position_of_new_replica_set(deployment, &owned) else {
+            return Self { new: None, old: owned };
+        };
+        let new = owned.remove(position);
+        Self { new: Some(new), old: owned }
     }
 
-    /// All of them, the new one last.
+    /// Returns the old ReplicaSets, followed by the new ReplicaSet.
     pub(crate) fn all(&self) -> impl Iterator<Item = &Arc<ReplicaSet>> {
         self.old.iter().chain(&self.new)
     }
+
+    /// Returns the *active* ReplicaSets, which are those whose `spec.replicas` is above zero.
+    pub(crate) fn active(&self) -> impl Iterator<Item = &Arc<ReplicaSet>> {
+        self.all().filter(|replica_set| replica_set_size(replica_set) > 0)
+    }
+
+    /// Calls `count_pods` for each ReplicaSet, and returns the sum of the results.
+    pub(crate) fn sum_over_all(&self, count_pods: fn(&ReplicaSet) -> i32) -> i32 {
+        saturating_sum(self.all().map(|replica_set| count_pods(replica_set)))
+    }
 }
 
-fn age(set: &ReplicaSet) -> (Option<jiff::Timestamp>, &str) {
-    (set.metadata.creation_timestamp.as_ref().map(|time| time.0), meta::name(&set.metadata))
+/// Returns the key by which ReplicaSets are sorted, so that the oldest ReplicaSet comes first.
+fn creation_time_and_name(replica_set: &ReplicaSet) -> (Option<jiff::Timestamp>, &str) {
+    let created = replica_set.metadata.creation_timestamp.as_ref().map(|time| time.0);
+    (created, meta::name(&replica_set.metadata))
 }
 
-/// Whether the set has this template, apart from its own hash label.
-fn has_template(set: &ReplicaSet, template: &PodTemplateSpec) -> bool {
-    let Some(own) = set.spec.as_ref().and_then(|spec| spec.template.as_ref()) else { return false };
-    without_hash(own) == without_hash(template)
-        && match (&own.spec, &template.spec) {
-            // Most revisions differ in an image, which is cheap to compare.
-            (Some(own), Some(wanted)) => images(own).eq(images(wanted)) && same_spec(own, wanted),
-            (own, wanted) => own == wanted,
+/// Returns the position in `oldest_first` of the ReplicaSet with the Deployment's current template.
+fn position_of_new_replica_set(
+    deployment: &Deployment,
+    oldest_first: &[Arc<ReplicaSet>],
+) -> Option<usize> {
+    let template = spec::template(deployment)?;
+    let candidates = oldest_first.iter().enumerate();
+    let matching = candidates.filter(|(_, replica_set)| has_template(replica_set, template));
+
+    // Several ReplicaSets can have the same template, and every pass must make the same choice.
+    // Prefer the highest revision number, and among equal numbers the oldest ReplicaSet.
+    let (position, _) = matching.max_by_key(|(position, replica_set)| {
+        (revision_of(&replica_set.metadata), Reverse(*position))
+    })?;
+    Some(position)
+}
+
+/// Returns true if the ReplicaSet has the pod template `desired`. The comparison ignores the label
+/// `pod-template-hash`, which the controller adds to the template of each ReplicaSet.
+fn has_template(replica_set: &ReplicaSet, desired: &PodTemplateSpec) -> bool {
+    let Some(spec) = &replica_set.spec else { return false };
+    let Some(observed) = &spec.template else { return false };
+    if comparable_metadata(observed) != comparable_metadata(desired) {
+        return false;
+    }
+
+    match (&observed.spec, &desired.spec) {
+        (Some(observed_spec), Some(desired_spec)) => {
+            // Compare the images first. This is cheap, and most revisions differ in an image.
+            let same_images = container_images(observed_spec).eq(container_images(desired_spec));
+            same_images && same_spec(observed_spec, desired_spec)
         }
+        (None, None) => true,
+        _ => false,
+    }
 }
 
-fn images(spec: &PodSpec) -> impl Iterator<Item = (&str, Option<&str>)> {
+/// Returns the name and the image of each container in a pod's spec.
+fn container_images(spec: &PodSpec) -> impl Iterator<Item = (&str, Option<&str>)> {
     spec.containers.iter().map(|container| (container.name.as_str(), container.image.as_deref()))
 }
 
-fn without_hash(template: &PodTemplateSpec) -> ObjectMeta {
-    let mut made = template.metadata.clone().unwrap_or_default();
-    if let Some(labels) = &mut made.labels {
+/// Returns the part of a template's metadata that matters when two templates are compared.
+fn comparable_metadata(template: &PodTemplateSpec) -> ObjectMeta {
+    let mut metadata = template.metadata.clone().unwrap_or_default();
+    if let Some(labels) = &mut metadata.labels {
         labels.remove(HASH_LABEL);
     }
-    // Only labels, annotations and finalizers reach the pods.
+
+    // Pods get only the labels, annotations and finalizers from their template. An empty field
+    // counts the same as a missing field.
     ObjectMeta {
-        labels: made.labels.filter(|labels| !labels.is_empty()),
-        annotations: made.annotations.filter(|annotations| !annotations.is_empty()),
-        finalizers: made.finalizers.filter(|finalizers| !finalizers.is_empty()),
+        labels: metadata.labels.filter(|labels| !labels.is_empty()),
+        annotations: metadata.annotations.filter(|annotations| !annotations.is_empty()),
+        finalizers: metadata.finalizers.filter(|finalizers| !finalizers.is_empty()),
         ..ObjectMeta::default()
     }
 }
 
 /// The template's hash. It depends neither on the build or the machine nor on
-/// whether empty values are written out. Each `collision` gives another one.
+/// whether empty values are written out. Each `collision_count` gives another one.
 pub(crate) fn template_hash(
     template: &PodTemplateSpec,
-    collision: Option<i32>,
+    collision_count: Option<i32>,
 ) -> Result<String, Error> {
-    let invalid = |err: serde_json::Error| Error::Invalid(format!("pod template: {err}"));
-    let mut value = skiff_codec::encode(template).map_err(invalid)?;
+    let to_error = |err: serde_json::Error| Error::Invalid(format!("pod template: {err}"));
+
+    // Convert the template to its canonical form, so that equal templates get the same hash.
+    let mut value = skiff_codec::encode(template).map_err(to_error)?;
     if let Some(shape) = Struct::named("core.v1.PodTemplateSpec") {
         canonicalize(&mut value, shape)
             .map_err(|err| Error::Invalid(format!("pod template: {err}")))?;
     }
-    // The types fix the order of the fields, on which existing names depend.
-    let canonical: PodTemplateSpec = skiff_codec::decode(&value).map_err(invalid)?;
-    let text = serde_json::to_vec(&canonical).map_err(invalid)?;
+
+    // Convert the value back to the Rust type, because the type determines the order of the fields
+    // in the JSON text. The names of existing ReplicaSets depend on this order.
+    let canonical: PodTemplateSpec = skiff_codec::decode(&value).map_err(to_error)?;
+    let json = serde_json::to_vec(&canonical).map_err(to_error)?;
+
     let mut hasher = Sha256::new();
-    hasher.update(&text);
-    if let Some(collision) = collision {
-        hasher.update(collision.to_le_bytes());
+    hasher.update(&json);
+    if let Some(collision_count) = collision_count {
+        hasher.update(collision_count.to_le_bytes());
     }
     let digest = hasher.finalize();
-    Ok(digest
-        .iter()
-        .take(10)
-        .map(|byte| char::from(ALPHABET[usize::from(*byte) % ALPHABET.len()]))
-        .collect())
+
+    // Convert the first bytes of the digest to one character each.
+    let to_character =
+        |byte: &u8| char::from(HASH_ALPHABET[usize::from(*byte) % HASH_ALPHABET.len()]);
+    Ok(digest.iter().take(HASH_LENGTH).map(to_character).collect())
 }
 
 /// The ReplicaSet for a Deployment's current template.
-pub(crate) fn new_set(
+pub(crate) fn build_replica_set(
     deployment: &Deployment,
     template: &PodTemplateSpec,
     size: i32,
     revision: i64,
 ) -> Result<ReplicaSet, Error> {
-    let hash = template_hash(
-        template,
-        deployment.status.as_ref().and_then(|status| status.collision_count),
-    )?;
+    let collision_count = deployment.status.as_ref().and_then(|status| status.collision_count);
+    let hash = template_hash(template, collision_count)?;
+    let name = meta::derived_name(meta::name(&deployment.metadata), &hash, meta::LONGEST_NAME);
+
+    // Add the hash to the labels of the pods. The ReplicaSet itself gets the same labels.
     let mut template = template.clone();
-    let labels = template.metadata.get_or_insert_default().labels.get_or_insert_default();
-    labels.insert(HASH_LABEL.into(), hash.clone());
-    let labels = labels.clone();
+    let pod_labels = template.metadata.get_or_insert_default().labels.get_or_insert_default();
+    pod_labels.insert(HASH_LABEL.into(), hash.clone());
+    let labels = pod_labels.clone();
+
+    // Add the hash to the selector, so that the ReplicaSet does not select pods of other revisions.
     let mut selector =
         deployment.spec.as_ref().map(|spec| spec.selector.clone()).unwrap_or_default();
-    selector.match_labels.get_or_insert_default().insert(HASH_LABEL.into(), hash.clone());
-    let mut annotations = copied_annotations(deployment);
+    selector.match_labels.get_or_insert_default().insert(HASH_LABEL.into(), hash);
+
+    let mut annotations = annotations_to_copy(deployment);
     annotations.insert(REVISION.into(), revision.to_string());
     annotations.extend(size_annotations(deployment));
+
     Ok(ReplicaSet {
         metadata: ObjectMeta {
-            name: Some(meta::derived_name(
-                meta::name(&deployment.metadata),
-                &hash,
-                meta::LONGEST_NAME,
-            )),
+            name: Some(name),
             namespace: deployment.metadata.namespace.clone(),
             labels: Some(labels),
             annotations: Some(annotations),
@@ -184,8 +232,9 @@ pub(crate) fn new_set(
 }
 
 /// Revision of the new set: one above all others.
-pub(crate) fn next_revision(sets: &Sets) -> i64 {
-    sets.old.iter().map(|set| revision_of(&set.metadata)).max().unwrap_or(0) + 1
+pub(crate) fn next_revision(replica_sets: &OwnedReplicaSets) -> i64 {
+    let old_revisions = replica_sets.old.iter().map(|old| revision_of(&old.metadata));
+    old_revisions.max().unwrap_or(0) + 1
 }
 
 /// The revision an object carries, 0 without one.
@@ -198,53 +247,69 @@ pub(crate) fn revision_of(meta: &ObjectMeta) -> i64 {
 /// it has already.
 pub(crate) fn desired_annotations(
     deployment: &Deployment,
-    set: &ReplicaSet,
+    replica_set: &ReplicaSet,
     revision: i64,
 ) -> BTreeMap<String, String> {
-    let mut annotations = set.metadata.annotations.clone().unwrap_or_default();
-    annotations.extend(copied_annotations(deployment));
-    let known = revision_of(&set.metadata);
-    if known < revision {
-        if known > 0 {
-            let history = annotations.entry(REVISION_HISTORY.into()).or_default();
-            if !history.is_empty() {
-                history.push(',');
-            }
-            history.push_str(&known.to_string());
-            while history.len() > LONGEST_HISTORY {
-                *history = history.split_once(',').unwrap_or_default().1.to_owned();
-            }
-        }
-        annotations.insert(REVISION.into(), revision.to_string());
+    // Copy the Deployment's annotations, so that `kubectl rollout history` can show the
+    // `kubernetes.io/change-cause` of this revision.
+    let mut annotations = replica_set.metadata.annotations.clone().unwrap_or_default();
+    annotations.extend(annotations_to_copy(deployment));
+
+    // The revision number of a ReplicaSet never decreases.
+    let previous_revision = revision_of(&replica_set.metadata);
+    if previous_revision >= revision {
+        return annotations;
     }
+
+    // A ReplicaSet that already has a lower number is being reused, as in a rollback. Keep the
+    // lower number in the ReplicaSet's history.
+    if previous_revision > 0 {
+        let history = annotations.entry(REVISION_HISTORY.into()).or_default();
+        append_to_revision_history(history, previous_revision);
+    }
+    annotations.insert(REVISION.into(), revision.to_string());
     annotations
 }
 
-fn copied_annotations(deployment: &Deployment) -> BTreeMap<String, String> {
+/// Appends `revision` to a comma-separated list of revision numbers. If the list gets too long,
+/// the oldest numbers are removed.
+fn append_to_revision_history(history: &mut String, revision: i64) {
+    if !history.is_empty() {
+        history.push(',');
+    }
+    history.push_str(&revision.to_string());
+
+    while history.len() > MAX_HISTORY_BYTES {
+        let (_oldest, newer) = history.split_once(',').unwrap_or_default();
+        *history = newer.to_owned();
+    }
+}
+
+/// Returns the Deployment's annotations that are copied to its new ReplicaSet.
+fn annotations_to_copy(deployment: &Deployment) -> BTreeMap<String, String> {
     let annotations = deployment.metadata.annotations.iter().flatten();
     annotations
-        .filter(|(name, _)| !NOT_COPIED.contains(&name.as_str()))
+        .filter(|(name, _)| !ANNOTATIONS_NOT_COPIED.contains(&name.as_str()))
         .map(|(name, value)| (name.clone(), value.clone()))
         .collect()
 }
 
 /// The annotations that record the Deployment's size when a set was sized.
 pub(crate) fn size_annotations(deployment: &Deployment) -> [(String, String); 2] {
-    let desired = replicas(deployment);
     [
-        (DESIRED_REPLICAS.into(), desired.to_string()),
-        (MAX_REPLICAS.into(), desired.saturating_add(max_surge(deployment)).to_string()),
+        (DESIRED_REPLICAS.into(), desired_pod_count(deployment).to_string()),
+        (MAX_REPLICAS.into(), max_total_pod_count(deployment).to_string()),
     ]
 }
 
-/// The Deployment's size when `set` was sized.
-pub(crate) fn desired_replicas(set: &ReplicaSet) -> Option<i32> {
-    meta::annotation(&set.metadata, DESIRED_REPLICAS)?.parse().ok()
+/// The Deployment's size when `replica_set` was sized.
+pub(crate) fn annotated_desired_replicas(replica_set: &ReplicaSet) -> Option<i32> {
+    meta::annotation(&replica_set.metadata, DESIRED_REPLICAS)?.parse().ok()
 }
 
 /// The same plus the surge.
-pub(crate) fn max_replicas(set: &ReplicaSet) -> Option<i32> {
-    meta::annotation(&set.metadata, MAX_REPLICAS)?.parse().ok()
+pub(crate) fn annotated_max_replicas(replica_set: &ReplicaSet) -> Option<i32> {
+    meta::annotation(&replica_set.metadata, MAX_REPLICAS)?.parse().ok()
 }
 
 #[cfg(test)]
@@ -254,30 +319,36 @@ mod tests {
 
     use super::*;
     use crate::testing;
-    use crate::workloads::deployment::fixtures::{deployment, set};
+    use crate::workloads::deployment::fixtures::{deployment, replica_set};
 
     #[test]
     fn hash_tells_templates_apart() {
-        let one = template_hash(&testing::template("web:1"), None).unwrap();
-        assert_eq!(one, template_hash(&testing::template("web:1"), None).unwrap());
-        assert_ne!(one, template_hash(&testing::template("web:2"), None).unwrap());
-        assert_ne!(one, template_hash(&testing::template("web:1"), Some(1)).unwrap());
-        assert_eq!(one.len(), 10);
-        assert_eq!(one, "4fhkfv5cwg", "names must not depend on the build");
+        let hash = template_hash(&testing::template("web:1"), None).unwrap();
+        assert_eq!(hash, template_hash(&testing::template("web:1"), None).unwrap());
+        assert_ne!(hash, template_hash(&testing::template("web:2"), None).unwrap());
+        assert_ne!(hash, template_hash(&testing::template("web:1"), Some(1)).unwrap());
+        assert_eq!(hash.len(), 10);
+        assert_eq!(hash, "4fhkfv5cwg", "names must not depend on the build");
     }
 
     #[test]
     fn the_set_with_the_current_template_is_new() {
         let deployment = deployment(3, "web:2");
-        let sets =
-            Sets::of(&deployment, vec![set("web:2", 1, 1), set("web:1", 2, 2), set("web:3", 0, 0)]);
-        assert_eq!(sets.new, Some(set("web:2", 1, 1)));
+        let sets = OwnedReplicaSets::classify(
+            &deployment,
+            vec![
+                replica_set("web:2", 1, 1),
+                replica_set("web:1", 2, 2),
+                replica_set("web:3", 0, 0),
+            ],
+        );
+        assert_eq!(sets.new, Some(replica_set("web:2", 1, 1)));
         assert_eq!(sets.old.len(), 2);
     }
 
     /// A template that writes out the empty values that Go programs omit, as some
     /// clients and earlier releases do, with a memory limit in any unit.
-    fn verbose(image: &str, memory: &str) -> PodTemplateSpec {
+    fn template_with_empty_values(image: &str, memory: &str) -> PodTemplateSpec {
         let mut template = testing::template(image);
         let spec = template.spec.get_or_insert_default();
         spec.host_network = Some(false);
@@ -291,24 +362,26 @@ mod tests {
     #[test]
     fn templates_match_despite_empty_values_and_other_units() {
         let with_template = |template: &PodTemplateSpec, revision: i64| {
-            let mut set = Arc::unwrap_or_clone(set("web:1", 1, 1));
+            let mut set = Arc::unwrap_or_clone(replica_set("web:1", 1, 1));
             set.metadata.annotations = testing::labels(&[(REVISION, &revision.to_string())]);
             set.spec.as_mut().unwrap().template = Some(template.clone());
             Arc::new(set)
         };
-        let mut lean = verbose("web:1", "536870912");
+        let mut lean = template_with_empty_values("web:1", "536870912");
         let spec = lean.spec.as_mut().unwrap();
-        (spec.host_network, spec.hostname) = (None, None);
+        spec.host_network = None;
+        spec.hostname = None;
         let mut deployment = deployment(3, "web:1");
         deployment.spec.as_mut().unwrap().template = lean.clone();
-        let stored = with_template(&verbose("web:1", "512Mi"), 2);
-        let other = with_template(&verbose("web:1", "513Mi"), 3);
-        let sets = Sets::of(&deployment, vec![Arc::clone(&other), Arc::clone(&stored)]);
+        let stored = with_template(&template_with_empty_values("web:1", "512Mi"), 2);
+        let other = with_template(&template_with_empty_values("web:1", "513Mi"), 3);
+        let sets =
+            OwnedReplicaSets::classify(&deployment, vec![Arc::clone(&other), Arc::clone(&stored)]);
         assert_eq!(sets.new.as_ref(), Some(&stored));
         // An earlier release stored the two spellings as two templates. The set
         // whose pods run stays the new one.
         let retired = with_template(&lean, 1);
-        let sets = Sets::of(&deployment, vec![retired, Arc::clone(&stored)]);
+        let sets = OwnedReplicaSets::classify(&deployment, vec![retired, Arc::clone(&stored)]);
         assert_eq!(sets.new.as_ref(), Some(&stored));
     }
 
@@ -328,12 +401,14 @@ mod tests {
     fn a_rollback_gives_the_old_set_the_next_revision() {
         let deployment = deployment(3, "web:1");
         let with_revision = |image, revision: i64| {
-            let mut set = Arc::unwrap_or_clone(set(image, 0, 0));
+            let mut set = Arc::unwrap_or_clone(replica_set(image, 0, 0));
             set.metadata.annotations = testing::labels(&[(REVISION, &revision.to_string())]);
             Arc::new(set)
         };
-        let sets =
-            Sets::of(&deployment, vec![with_revision("web:1", 1), with_revision("web:2", 2)]);
+        let sets = OwnedReplicaSets::classify(
+            &deployment,
+            vec![with_revision("web:1", 1), with_revision("web:2", 2)],
+        );
         assert_eq!(next_revision(&sets), 3);
         let new = sets.new.unwrap();
         let annotations = desired_annotations(&deployment, &new, 3);
@@ -355,7 +430,7 @@ mod tests {
             ("kubernetes.io/change-cause", "image web:1"),
             ("kubectl.kubernetes.io/last-applied-configuration", "{}"),
         ]);
-        let set = new_set(&deployment, &testing::template("web:1"), 3, 1).unwrap();
+        let set = build_replica_set(&deployment, &testing::template("web:1"), 3, 1).unwrap();
         let annotations = set.metadata.annotations.unwrap();
         let names: Vec<&str> = annotations.keys().map(String::as_str).collect();
         assert_eq!(names, [DESIRED_REPLICAS, MAX_REPLICAS, REVISION, "kubernetes.io/change-cause"]);

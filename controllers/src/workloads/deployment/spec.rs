@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use k8s_openapi::api::apps::v1::{Deployment, DeploymentSpec, ReplicaSet};
+use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
 use k8s_openapi::api::core::v1::PodTemplateSpec;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
 /// Number of pods that the Deployment wants.
-pub(crate) fn replicas(deployment: &Deployment) -> i32 {
+pub(crate) fn desired_pod_count(deployment: &Deployment) -> i32 {
     deployment.spec.as_ref().and_then(|spec| spec.replicas).unwrap_or(1)
 }
 
@@ -20,12 +20,18 @@ pub(crate) fn min_ready_seconds(deployment: &Deployment) -> Option<i32> {
     deployment.spec.as_ref().and_then(|spec| spec.min_ready_seconds).filter(|seconds| *seconds != 0)
 }
 
+/// Returns the ReplicaSet's `minReadySeconds`. Zero is returned as `None`, as for a Deployment.
+pub(crate) fn replica_set_min_ready_seconds(replica_set: &ReplicaSet) -> Option<i32> {
+    replica_set.spec.as_ref()?.min_ready_seconds.filter(|seconds| *seconds != 0)
+}
+
+/// Returns true if a user has paused the Deployment's rollout.
 pub(crate) fn is_paused(deployment: &Deployment) -> bool {
     deployment.spec.as_ref().and_then(|spec| spec.paused).unwrap_or(false)
 }
 
 /// Whether all old pods must be gone before new ones come.
-pub(crate) fn is_recreate(deployment: &Deployment) -> bool {
+pub(crate) fn uses_recreate_strategy(deployment: &Deployment) -> bool {
     let strategy = deployment.spec.as_ref().and_then(|spec| spec.strategy.as_ref());
     strategy.and_then(|strategy| strategy.type_.as_deref()) == Some("Recreate")
 }
@@ -33,48 +39,61 @@ pub(crate) fn is_recreate(deployment: &Deployment) -> bool {
 /// Longest time that a rollout may take without progress; `None` is no limit.
 pub(crate) fn progress_deadline(deployment: &Deployment) -> Option<Duration> {
     let seconds = deployment.spec.as_ref()?.progress_deadline_seconds?;
-    // The largest value is how upstream spells "no deadline".
-    (seconds != i32::MAX).then(|| Duration::from_secs(u64::try_from(seconds).unwrap_or(0)))
-}
-
-/// Number of pods allowed beyond `replicas` during a rollout.
-pub(crate) fn max_surge(deployment: &Deployment) -> i32 {
-    if is_recreate(deployment) { 0 } else { fenceposts(deployment).surge }
-}
-
-/// Number of `replicas` that may be unavailable during a rollout.
-pub(crate) fn max_unavailable(deployment: &Deployment) -> i32 {
-    let replicas = replicas(deployment);
-    if is_recreate(deployment) || replicas == 0 {
-        0
-    } else {
-        fenceposts(deployment).unavailable.min(replicas)
+    // In Kubernetes, the largest possible value means that there is no deadline.
+    if seconds == i32::MAX {
+        return None;
     }
+    Some(Duration::from_secs(u64::try_from(seconds).unwrap_or(0)))
 }
 
-struct Fenceposts {
+/// Returns how many pods the Deployment may have in addition to `spec.replicas` during a rollout.
+pub(crate) fn max_surge(deployment: &Deployment) -> i32 {
+    if uses_recreate_strategy(deployment) {
+        return 0;
+    }
+    rolling_update_limits(deployment).surge
+}
+
+/// Returns the maximum number of pods during a rollout, which is `spec.replicas` plus `maxSurge`.
+pub(crate) fn max_total_pod_count(deployment: &Deployment) -> i32 {
+    desired_pod_count(deployment).saturating_add(max_surge(deployment))
+}
+
+/// Returns how many of the Deployment's desired pods may be unavailable during a rollout.
+pub(crate) fn max_unavailable(deployment: &Deployment) -> i32 {
+    let desired = desired_pod_count(deployment);
+    if uses_recreate_strategy(deployment) || desired == 0 {
+        return 0;
+    }
+    rolling_update_limits(deployment).unavailable.min(desired)
+}
+
+/// The `maxSurge` and `maxUnavailable` of a rolling update, as numbers of pods.
+struct RollingUpdateLimits {
     surge: i32,
     unavailable: i32,
 }
 
-/// Both bounds in pods. Surge rounds up and unavailable down. If both are zero, one
-/// pod may be unavailable; otherwise the rollout could never begin.
-fn fenceposts(deployment: &Deployment) -> Fenceposts {
-    let spec: Option<&DeploymentSpec> = deployment.spec.as_ref();
-    let rolling = spec
-        .and_then(|spec| spec.strategy.as_ref())
-        .and_then(|strategy| strategy.rolling_update.as_ref());
-    let quarter = IntOrString::String("25%".into());
-    let of = replicas(deployment);
-    let surge = rolling.and_then(|rolling| rolling.max_surge.as_ref()).unwrap_or(&quarter);
+/// Converts the Deployment's `maxSurge` and `maxUnavailable` to numbers of pods.
+fn rolling_update_limits(deployment: &Deployment) -> RollingUpdateLimits {
+    let strategy = deployment.spec.as_ref().and_then(|spec| spec.strategy.as_ref());
+    let rolling_update = strategy.and_then(|strategy| strategy.rolling_update.as_ref());
+    let surge_setting = rolling_update.and_then(|update| update.max_surge.as_ref());
+    let unavailable_setting = rolling_update.and_then(|update| update.max_unavailable.as_ref());
+
+    // Percentages are rounded in the direction that keeps more pods running.
+    let default = IntOrString::String("25%".into());
+    let desired = desired_pod_count(deployment);
+    let surge = resolve_int_or_percent(surge_setting.unwrap_or(&default), desired, Rounding::Up);
     let unavailable =
-        rolling.and_then(|rolling| rolling.max_unavailable.as_ref()).unwrap_or(&quarter);
-    let surge = scaled(surge, of, Rounding::Up);
-    let unavailable = scaled(unavailable, of, Rounding::Down);
+        resolve_int_or_percent(unavailable_setting.unwrap_or(&default), desired, Rounding::Down);
+
+    // If both limits were zero, the rollout could neither add nor remove a pod. In that case, allow
+    // one unavailable pod.
     if surge == 0 && unavailable == 0 {
-        return Fenceposts { surge: 0, unavailable: 1 };
+        return RollingUpdateLimits { surge: 0, unavailable: 1 };
     }
-    Fenceposts { surge, unavailable }
+    RollingUpdateLimits { surge, unavailable }
 }
 
 /// Rounding of a percentage of pods.
@@ -86,18 +105,18 @@ pub(crate) enum Rounding {
     Down,
 }
 
-/// An absolute number, or a percentage `of` a number of pods. Validation rejects
+/// An absolute number, or a percentage `total` a number of pods. Validation rejects
 /// everything else; an unreadable value counts as zero.
-pub(crate) fn scaled(value: &IntOrString, of: i32, rounding: Rounding) -> i32 {
+pub(crate) fn resolve_int_or_percent(value: &IntOrString, total: i32, rounding: Rounding) -> i32 {
     match value {
         IntOrString::Int(number) => *number,
         IntOrString::String(text) => {
-            let percent: i64 =
-                text.strip_suffix('%').and_then(|digits| digits.parse().ok()).unwrap_or(0);
-            let product = percent.saturating_mul(i64::from(of));
+            let digits = text.strip_suffix('%');
+            let percent: i64 = digits.and_then(|digits| digits.parse().ok()).unwrap_or(0);
+            let hundredths = percent.saturating_mul(i64::from(total));
             let pods = match rounding {
-                Rounding::Up => product.saturating_add(99) / 100,
-                Rounding::Down => product / 100,
+                Rounding::Up => hundredths.saturating_add(99) / 100,
+                Rounding::Down => hundredths / 100,
             };
             i32::try_from(pods).unwrap_or(i32::MAX)
         }
@@ -105,35 +124,45 @@ pub(crate) fn scaled(value: &IntOrString, of: i32, rounding: Rounding) -> i32 {
 }
 
 /// The saturating sum of numbers of pods.
-pub(crate) fn sum(numbers: impl Iterator<Item = i32>) -> i32 {
+pub(crate) fn saturating_sum(numbers: impl Iterator<Item = i32>) -> i32 {
     numbers.fold(0, i32::saturating_add)
 }
 
 /// Number of pods in a set's spec.
-pub(crate) fn size(set: &ReplicaSet) -> i32 {
-    set.spec.as_ref().and_then(|spec| spec.replicas).unwrap_or(1)
+pub(crate) fn replica_set_size(replica_set: &ReplicaSet) -> i32 {
+    replica_set.spec.as_ref().and_then(|spec| spec.replicas).unwrap_or(1)
 }
 
 /// Number of pods that a set has.
-pub(crate) fn actual(set: &ReplicaSet) -> i32 {
-    set.status.as_ref().map_or(0, |status| status.replicas)
+pub(crate) fn live_pod_count(replica_set: &ReplicaSet) -> i32 {
+    replica_set.status.as_ref().map_or(0, |status| status.replicas)
 }
 
-/// Number of available pods in a set's status.
-pub(crate) fn available(set: &ReplicaSet) -> i32 {
-    set.status.as_ref().and_then(|status| status.available_replicas).unwrap_or(0)
+/// Returns the number of ready pods in the ReplicaSet's status.
+pub(crate) fn ready_pod_count(replica_set: &ReplicaSet) -> i32 {
+    replica_set.status.as_ref().and_then(|status| status.ready_replicas).unwrap_or(0)
+}
+
+/// Returns the number of terminating pods in the ReplicaSet's status.
+pub(crate) fn terminating_pod_count(replica_set: &ReplicaSet) -> i32 {
+    replica_set.status.as_ref().and_then(|status| status.terminating_replicas).unwrap_or(0)
+}
+
+/// Returns the number of available pods in the ReplicaSet's status.
+pub(crate) fn available_pod_count(replica_set: &ReplicaSet) -> i32 {
+    replica_set.status.as_ref().and_then(|status| status.available_replicas).unwrap_or(0)
 }
 
 /// Number of available pods that will stay: after a resize the status is old, and
 /// the pods beyond the new size are about to be deleted.
-pub(crate) fn serving(set: &ReplicaSet) -> i32 {
-    available(set).min(size(set))
+pub(crate) fn serving_pod_count(replica_set: &ReplicaSet) -> i32 {
+    available_pod_count(replica_set).min(replica_set_size(replica_set))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::workloads::deployment::fixtures::{rolling, with_strategy};
+    use crate::workloads::deployment::fixtures::{deployment_with_strategy, rolling_deployment};
 
     #[test]
     fn surge_rounds_up_and_unavailable_down() {
@@ -150,10 +179,10 @@ mod tests {
             ("no replicas", 0, percent("25%"), percent("25%"), (0, 0)),
         ];
         for (name, replicas, surge, unavailable, expected) in cases {
-            let deployment = rolling(replicas, "web:1", surge, unavailable);
+            let deployment = rolling_deployment(replicas, "web:1", surge, unavailable);
             assert_eq!((max_surge(&deployment), max_unavailable(&deployment)), expected, "{name}");
         }
-        let recreate = with_strategy(4, "web:1", "Recreate");
+        let recreate = deployment_with_strategy(4, "web:1", "Recreate");
         assert_eq!((max_surge(&recreate), max_unavailable(&recreate)), (0, 0));
     }
 }

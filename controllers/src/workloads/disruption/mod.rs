@@ -27,7 +27,7 @@ use skiff_api::conditions;
 use skiff_api::reasons;
 use skiff_api::shape::equal;
 
-use self::replicas::wanted_pods;
+use self::replicas::sum_workload_replicas;
 pub(crate) use self::stale::StaleDisruptions;
 use crate::framework::cache::Cache;
 use crate::framework::context::Context;
@@ -39,9 +39,9 @@ use crate::framework::meta::{self, Key};
 use crate::framework::pods;
 use crate::framework::queue::Queue;
 use crate::framework::runner::{Controller, Next};
-use crate::framework::triggers::selecting;
-use crate::workloads::deployment::{Rounding, scaled};
-use crate::workloads::scale::Targets;
+use crate::framework::triggers::keys_of_selecting_objects;
+use crate::workloads::deployment::{Rounding, resolve_int_or_percent};
+use crate::workloads::scale::ScaleClient;
 
 const COMPONENT: &str = "disruption-controller";
 
@@ -51,8 +51,8 @@ const DELETION_TIMEOUT: Duration = Duration::from_secs(120);
 pub(crate) struct Disruptions {
     context: Context,
     /// Writes to the budgets themselves.
-    own: Expectations<Key>,
-    targets: Targets,
+    budget_expectations: Expectations<Key>,
+    scale_client: ScaleClient,
 }
 
 impl Disruptions {
@@ -62,25 +62,37 @@ impl Disruptions {
         let caches = &context.caches;
         queue.reconciles(&caches.disruption_budgets);
         let budgets = caches.disruption_budgets.clone();
-        queue.watches(&caches.pods, move |old, new| selecting(&budgets, old, new, covers));
-        watch_scale(&queue, &caches.disruption_budgets, &caches.deployments);
-        watch_scale(&queue, &caches.disruption_budgets, &caches.stateful_sets);
-        watch_scale(&queue, &caches.disruption_budgets, &caches.replica_sets);
-        watch_scale(&queue, &caches.disruption_budgets, &caches.replication_controllers);
-        let own = Expectations::new();
-        let targets = Targets::new(context.client.clone());
-        (Arc::new(Self { context: context.clone(), own, targets }), queue)
+        queue.watches(&caches.pods, move |old, new| {
+            keys_of_selecting_objects(&budgets, old, new, budget_covers_pod)
+        });
+        watch_workload_replicas(&queue, &caches.disruption_budgets, &caches.deployments);
+        watch_workload_replicas(&queue, &caches.disruption_budgets, &caches.stateful_sets);
+        watch_workload_replicas(&queue, &caches.disruption_budgets, &caches.replica_sets);
+        watch_workload_replicas(
+            &queue,
+            &caches.disruption_budgets,
+            &caches.replication_controllers,
+        );
+        let controller = Self {
+            context: context.clone(),
+            budget_expectations: Expectations::new(),
+            scale_client: ScaleClient::new(context.client.clone()),
+        };
+        (Arc::new(controller), queue)
     }
 }
 
 /// Queues the budgets that may depend on the replicas of a changed workload.
-fn watch_scale<W>(queue: &Queue<Key>, budgets: &Cache<PodDisruptionBudget>, workloads: &Cache<W>)
-where
+fn watch_workload_replicas<W>(
+    queue: &Queue<Key>,
+    budgets: &Cache<PodDisruptionBudget>,
+    workloads: &Cache<W>,
+) where
     W: Resource + Clone + Send + Sync + 'static,
 {
     let budgets = budgets.clone();
     queue.watches(workloads, move |_, new| {
-        selecting(&budgets, None, new, |budget, _| is_relative(budget))
+        keys_of_selecting_objects(&budgets, None, new, |budget, _| depends_on_replicas(budget))
     });
 }
 
@@ -90,55 +102,58 @@ impl Controller for Disruptions {
 
     async fn pass(&self, key: &Key) -> Result<Next, Error> {
         let caches = &self.context.caches;
-        let own = caches.disruption_budgets.revision();
+        let budget_revision = caches.disruption_budgets.revision();
         let Some(budget) = caches.disruption_budgets.get(key) else {
-            self.own.forget(key);
+            self.budget_expectations.forget(key);
             return Ok(Next::OnChange);
         };
-        if let Some(wait) = self.own.wait(key, own, |_| false) {
+        if let Some(wait) = self.budget_expectations.time_to_wait(key, budget_revision, |_| false) {
             return Ok(Next::After(wait));
         }
-        let mut covered = caches.pods.in_namespace(&key.namespace);
-        covered.retain(|pod| covers(&budget, pod));
-        let wanted = if is_relative(&budget) {
-            wanted_pods(caches, &self.targets, &covered).await
+        let mut covered_pods = caches.pods.in_namespace(&key.namespace);
+        covered_pods.retain(|pod| budget_covers_pod(&budget, pod));
+        let workload_replicas = if depends_on_replicas(&budget) {
+            sum_workload_replicas(caches, &self.scale_client, &covered_pods).await
         } else {
             Ok(0)
         };
-        let (desired, next) = match &wanted {
-            Ok(wanted) => plan_status(&budget, &covered, *wanted, meta::now()),
-            Err(error) => (plan_closed(&budget, &error.to_string(), meta::now()), None),
+        let (desired_status, next_pass_in) = match &workload_replicas {
+            Ok(replicas) => plan_status(&budget, &covered_pods, *replicas, meta::now()),
+            Err(error) => (plan_status_after_error(&budget, &error.to_string(), meta::now()), None),
         };
-        if !budget.status.as_ref().is_some_and(|status| equal(status, &desired)) {
-            let update = PodDisruptionBudget { status: Some(desired), ..(*budget).clone() };
+        if !budget.status.as_ref().is_some_and(|status| equal(status, &desired_status)) {
+            let update = PodDisruptionBudget { status: Some(desired_status), ..(*budget).clone() };
             let updated = self.context.write_status("disruption budget", key, &update).await?;
-            self.own.wrote(key, &updated.metadata);
-            let notice = plan_notice(&budget, &covered, wanted.as_ref().err());
+            self.budget_expectations.expect_write(key, &updated.metadata);
+            let notice =
+                plan_budget_event(&budget, &covered_pods, workload_replicas.as_ref().err());
             if let Some(Notice { severity, reason, message }) = notice {
-                self.context.record(COMPONENT, &*budget, severity, reason, message);
+                self.context.record_event(COMPONENT, &*budget, severity, reason, message);
             }
         }
-        wanted.map(|_| next.into())
+        // If the replicas were unknown, fail the pass so that it is retried.
+        workload_replicas?;
+        Ok(next_pass_in.into())
     }
 }
 
 /// Whether the budget covers the pod. Here an empty selector matches every pod, a
 /// missing one none.
-fn covers(budget: &PodDisruptionBudget, pod: &Pod) -> bool {
+fn budget_covers_pod(budget: &PodDisruptionBudget, pod: &Pod) -> bool {
     let selector = budget.spec.as_ref().and_then(|spec| spec.selector.as_ref());
     let selector = selector.and_then(|selector| meta::selector(selector).ok());
     selector.is_some_and(|selector| selector.matches(meta::labels(&pod.metadata)))
 }
 
 /// Whether the budget's bound depends on the number of wanted pods.
-fn is_relative(budget: &PodDisruptionBudget) -> bool {
+fn depends_on_replicas(budget: &PodDisruptionBudget) -> bool {
     budget.spec.as_ref().is_some_and(|spec| {
         spec.max_unavailable.is_some() || matches!(spec.min_available, Some(IntOrString::String(_)))
     })
 }
 
 /// The event for a budget that does not work as its author may think.
-fn plan_notice(
+fn plan_budget_event(
     budget: &PodDisruptionBudget,
     covered: &[Arc<Pod>],
     error: Option<&Error>,
@@ -154,95 +169,119 @@ fn plan_notice(
         "Pod {} has no controller, so the expected pods leave it out; set minAvailable to a number",
         meta::name(&unmanaged.metadata)
     );
-    is_relative(budget).then(|| Notice::new(Warning, "UnmanagedPods", message))
+    depends_on_replicas(budget).then(|| Notice::new(Warning, "UnmanagedPods", message))
 }
 
 /// The status of a budget that cannot be computed: it allows nothing.
-fn plan_closed(
+fn plan_status_after_error(
     budget: &PodDisruptionBudget,
-    why: &str,
+    error_message: &str,
     now: Timestamp,
 ) -> PodDisruptionBudgetStatus {
-    let known = budget.status.clone().unwrap_or_default();
-    let conditions = Some(conditions(budget, &known, ("False", reasons::SYNC_FAILED, why), now));
-    PodDisruptionBudgetStatus { conditions, disruptions_allowed: 0, ..known }
+    let stored_status = budget.status.clone().unwrap_or_default();
+    let conditions = Some(conditions_with_disruption_allowed(
+        budget,
+        &stored_status,
+        ("False", reasons::SYNC_FAILED, error_message),
+        now,
+    ));
+    PodDisruptionBudgetStatus { conditions, disruptions_allowed: 0, ..stored_status }
 }
 
 /// The budget's status, and the time until it changes without an event.
 fn plan_status(
     budget: &PodDisruptionBudget,
     covered: &[Arc<Pod>],
-    wanted: i32,
+    workload_replicas: i32,
     now: Timestamp,
 ) -> (PodDisruptionBudgetStatus, Option<Duration>) {
-    let known = budget.status.clone().unwrap_or_default();
-    let (disrupted, next) = plan_disrupted(&known, covered, now);
-    let all = i32::try_from(covered.len()).unwrap_or(i32::MAX);
-    let (expected, desired) = bounds(budget, all, wanted);
-    let healthy = covered.iter().filter(|pod| {
+    let stored_status = budget.status.clone().unwrap_or_default();
+    let (disrupted, next_expiry) = plan_disrupted_pods(&stored_status, covered, now);
+    let pod_count = i32::try_from(covered.len()).unwrap_or(i32::MAX);
+    let (expected, desired_healthy) =
+        expected_and_desired_healthy(budget, pod_count, workload_replicas);
+    let healthy_pods = covered.iter().filter(|pod| {
         pods::is_ready(pod)
             && pods::is_active(pod)
             && !disrupted.contains_key(meta::name(&pod.metadata))
     });
-    let healthy = i32::try_from(healthy.count()).unwrap_or(i32::MAX);
-    let allowed = if expected > 0 { healthy.saturating_sub(desired).max(0) } else { 0 };
-    let verdict = if allowed > 0 {
+    let healthy = i32::try_from(healthy_pods.count()).unwrap_or(i32::MAX);
+    let allowed = if expected > 0 { healthy.saturating_sub(desired_healthy).max(0) } else { 0 };
+    let condition = if allowed > 0 {
         ("True", "SufficientPods", "")
     } else {
         ("False", "InsufficientPods", "")
     };
     let status = PodDisruptionBudgetStatus {
-        conditions: Some(conditions(budget, &known, verdict, now)),
+        conditions: Some(conditions_with_disruption_allowed(
+            budget,
+            &stored_status,
+            condition,
+            now,
+        )),
         current_healthy: healthy,
-        desired_healthy: desired,
+        desired_healthy,
         disrupted_pods: (!disrupted.is_empty()).then_some(disrupted),
         disruptions_allowed: allowed,
         expected_pods: expected,
         observed_generation: budget.metadata.generation,
     };
-    (status, next)
+    (status, next_expiry)
 }
 
 /// Number of pods that the budget covers, and of those that must be healthy.
-fn bounds(budget: &PodDisruptionBudget, all: i32, wanted: i32) -> (i32, i32) {
-    let Some(spec) = &budget.spec else { return (all, all) };
+fn expected_and_desired_healthy(
+    budget: &PodDisruptionBudget,
+    pod_count: i32,
+    workload_replicas: i32,
+) -> (i32, i32) {
+    let Some(spec) = &budget.spec else { return (pod_count, pod_count) };
     match (&spec.max_unavailable, &spec.min_available) {
-        (Some(bound), _) => {
-            (wanted, wanted.saturating_sub(scaled(bound, wanted, Rounding::Up)).max(0))
+        (Some(max_unavailable), _) => {
+            let allowed_unavailable =
+                resolve_int_or_percent(max_unavailable, workload_replicas, Rounding::Up);
+            let desired_healthy = workload_replicas.saturating_sub(allowed_unavailable).max(0);
+            (workload_replicas, desired_healthy)
         }
-        (None, Some(IntOrString::Int(minimum))) => (all, *minimum),
-        (None, Some(bound)) => (wanted, scaled(bound, wanted, Rounding::Up)),
+        (None, Some(IntOrString::Int(min_available))) => (pod_count, *min_available),
+        (None, Some(percentage)) => {
+            let desired_healthy =
+                resolve_int_or_percent(percentage, workload_replicas, Rounding::Up);
+            (workload_replicas, desired_healthy)
+        }
         // Without a bound no disruption is allowed.
         (None, None) => (0, 0),
     }
 }
 
 /// The valid entries of `disruptedPods`, and the time until the next one expires.
-fn plan_disrupted(
-    known: &PodDisruptionBudgetStatus,
+fn plan_disrupted_pods(
+    stored_status: &PodDisruptionBudgetStatus,
     covered: &[Arc<Pod>],
     now: Timestamp,
 ) -> (BTreeMap<String, Time>, Option<Duration>) {
-    let mut next: Option<Duration> = None;
+    let mut next_expiry: Option<Duration> = None;
     let mut disrupted = BTreeMap::new();
-    for (name, at) in known.disrupted_pods.iter().flatten() {
+    for (name, evicted_at) in stored_status.disrupted_pods.iter().flatten() {
         let pod = covered.iter().find(|pod| meta::name(&pod.metadata) == name);
-        let rest = skiff_clock::elapsed(now, skiff_clock::later(at.0, DELETION_TIMEOUT));
-        if pod.is_some_and(|pod| !meta::is_deleting(&pod.metadata)) && !rest.is_zero() {
-            disrupted.insert(name.clone(), at.clone());
-            next = Some(next.map_or(rest, |known| known.min(rest)));
+        let awaits_deletion = pod.is_some_and(|pod| !meta::is_deleting(&pod.metadata));
+        let expires_at = skiff_clock::later(evicted_at.0, DELETION_TIMEOUT);
+        let remaining = skiff_clock::elapsed(now, expires_at);
+        if awaits_deletion && !remaining.is_zero() {
+            disrupted.insert(name.clone(), evicted_at.clone());
+            next_expiry = Some(next_expiry.map_or(remaining, |earliest| earliest.min(remaining)));
         }
     }
-    (disrupted, next)
+    (disrupted, next_expiry)
 }
 
-fn conditions(
+fn conditions_with_disruption_allowed(
     budget: &PodDisruptionBudget,
-    known: &PodDisruptionBudgetStatus,
+    stored_status: &PodDisruptionBudgetStatus,
     (status, reason, message): (&str, &str, &str),
     now: Timestamp,
 ) -> Vec<Condition> {
-    let new = Condition {
+    let condition = Condition {
         type_: "DisruptionAllowed".into(),
         status: status.into(),
         reason: reason.into(),
@@ -250,9 +289,9 @@ fn conditions(
         observed_generation: budget.metadata.generation,
         last_transition_time: meta::time(now),
     };
-    let mut all = known.conditions.clone().unwrap_or_default();
-    conditions::set_last(&mut all, new);
-    all
+    let mut all_conditions = stored_status.conditions.clone().unwrap_or_default();
+    conditions::set_last(&mut all_conditions, condition);
+    all_conditions
 }
 
 #[cfg(test)]
@@ -263,10 +302,13 @@ mod tests {
     use crate::testing;
     use crate::testing::at;
 
-    fn budget(minimum: Option<IntOrString>, maximum: Option<IntOrString>) -> PodDisruptionBudget {
+    fn budget_with_limits(
+        min_available: Option<IntOrString>,
+        max_unavailable: Option<IntOrString>,
+    ) -> PodDisruptionBudget {
         let spec = PodDisruptionBudgetSpec {
-            min_available: minimum,
-            max_unavailable: maximum,
+            min_available,
+            max_unavailable,
             ..PodDisruptionBudgetSpec::default()
         };
         PodDisruptionBudget { metadata: testing::meta("web"), spec: Some(spec), status: None }
@@ -276,22 +318,32 @@ mod tests {
     fn healthy_pods_beyond_the_bound_may_be_disrupted() {
         let ready = |name: &str| Arc::new(testing::ready_pod(name, at(0)));
         let healthy = vec![ready("a"), ready("b"), ready("c")];
-        let one_sick = vec![ready("a"), ready("b"), Arc::new(testing::pod("c"))];
+        let one_unready = vec![ready("a"), ready("b"), Arc::new(testing::pod("c"))];
         let number = IntOrString::Int;
         let percent = |text: &str| IntOrString::String(text.into());
         let cases = [
-            ("two of three", budget(Some(number(2)), None), healthy.clone(), 1),
-            ("two of three, one sick", budget(Some(number(2)), None), one_sick.clone(), 0),
-            ("half of three", budget(Some(percent("50%")), None), healthy.clone(), 1),
-            ("one may miss", budget(None, Some(number(1))), healthy.clone(), 1),
-            ("one may miss and does", budget(None, Some(number(1))), one_sick, 0),
-            ("a third may miss", budget(None, Some(percent("34%"))), healthy, 2),
-            ("no pods", budget(Some(number(0)), None), vec![], 0),
-            ("no bound", budget(None, None), vec![ready("a")], 0),
-            ("the largest bound", budget(Some(number(i32::MAX)), None), vec![ready("a")], 0),
+            ("two of three", budget_with_limits(Some(number(2)), None), healthy.clone(), 1),
+            (
+                "two of three, one sick",
+                budget_with_limits(Some(number(2)), None),
+                one_unready.clone(),
+                0,
+            ),
+            ("half of three", budget_with_limits(Some(percent("50%")), None), healthy.clone(), 1),
+            ("one may miss", budget_with_limits(None, Some(number(1))), healthy.clone(), 1),
+            ("one may miss and does", budget_with_limits(None, Some(number(1))), one_unready, 0),
+            ("a third may miss", budget_with_limits(None, Some(percent("34%"))), healthy, 2),
+            ("no pods", budget_with_limits(Some(number(0)), None), vec![], 0),
+            ("no bound", budget_with_limits(None, None), vec![ready("a")], 0),
+            (
+                "the largest bound",
+                budget_with_limits(Some(number(i32::MAX)), None),
+                vec![ready("a")],
+                0,
+            ),
             (
                 "the largest share",
-                budget(None, Some(percent("9223372036854775807%"))),
+                budget_with_limits(None, Some(percent("9223372036854775807%"))),
                 vec![ready("a")],
                 1,
             ),
@@ -310,7 +362,7 @@ mod tests {
 
     #[test]
     fn an_evicted_pod_does_not_count_as_healthy() {
-        let mut budget = budget(Some(IntOrString::Int(1)), None);
+        let mut budget = budget_with_limits(Some(IntOrString::Int(1)), None);
         let pods = vec![
             Arc::new(testing::ready_pod("a", at(0))),
             Arc::new(testing::ready_pod("b", at(0))),
@@ -332,14 +384,17 @@ mod tests {
 
     #[test]
     fn budgets_without_pods_or_workloads_get_an_event() {
-        let bare = [Arc::new(testing::pod("bare"))];
+        let unmanaged = [Arc::new(testing::pod("bare"))];
         for (bound, covered, expected) in [
-            ("minAvailable", &bare[..0], Some("NoPods")),
-            ("minAvailable", &bare[..], None),
-            ("maxUnavailable", &bare[..], Some("UnmanagedPods")),
+            ("minAvailable", &unmanaged[..0], Some("NoPods")),
+            ("minAvailable", &unmanaged[..], None),
+            ("maxUnavailable", &unmanaged[..], Some("UnmanagedPods")),
         ] {
             let budget = testing::typed(serde_json::json!({ "spec": { bound: 1 } }));
-            assert_eq!(plan_notice(&budget, covered, None).map(|one| one.reason), expected);
+            assert_eq!(
+                plan_budget_event(&budget, covered, None).map(|notice| notice.reason),
+                expected
+            );
         }
     }
 }

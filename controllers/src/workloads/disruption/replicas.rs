@@ -13,73 +13,85 @@ use crate::framework::context::Caches;
 use crate::framework::error::Error;
 use crate::framework::meta::{self, Key};
 use crate::workloads::replicaset::Replicated;
-use crate::workloads::scale::Targets;
+use crate::workloads::scale::ScaleClient;
 
 /// Sum of the replicas of the workloads that control these pods. Fails if one of them does
 /// not tell its replicas: the pods that exist say nothing about those that are missing.
-pub(super) async fn wanted_pods(
+pub(super) async fn sum_workload_replicas(
     caches: &Caches,
-    targets: &Targets,
+    scale_client: &ScaleClient,
     pods: &[Arc<Pod>],
 ) -> Result<i32, Error> {
-    let mut workloads = BTreeMap::new();
+    let mut replicas_by_workload = BTreeMap::new();
     for pod in pods {
         let namespace = meta::namespace(&pod.metadata);
         let Some(owner) = meta::controller_of(&pod.metadata) else { continue };
-        let owner = deployment_of(caches, namespace, owner).unwrap_or_else(|| owner.clone());
-        if workloads.contains_key(&owner.uid) {
+        let owner =
+            controlling_deployment(caches, namespace, owner).unwrap_or_else(|| owner.clone());
+        if replicas_by_workload.contains_key(&owner.uid) {
             continue;
         }
         let replicas = match cached_replicas(caches, namespace, &owner) {
             Some(replicas) => replicas,
-            None => scale_of(targets, namespace, &owner).await?,
+            None => fetch_replicas_from_scale(scale_client, namespace, &owner).await?,
         };
-        workloads.insert(owner.uid, replicas);
+        replicas_by_workload.insert(owner.uid, replicas);
     }
-    Ok(workloads.into_values().fold(0, i32::saturating_add))
+    Ok(replicas_by_workload.into_values().fold(0, i32::saturating_add))
 }
 
 /// The Deployment above `owner`, if that is a ReplicaSet and has one.
-fn deployment_of(
+fn controlling_deployment(
     caches: &Caches,
     namespace: &str,
     owner: &OwnerReference,
 ) -> Option<OwnerReference> {
-    let set = find(&caches.replica_sets, namespace, owner)?;
-    let parent = meta::controller_of(&set.metadata)?;
-    find(&caches.deployments, namespace, parent).map(|_| parent.clone())
+    let replica_set = find_owner_in_cache(&caches.replica_sets, namespace, owner)?;
+    let parent = meta::controller_of(&replica_set.metadata)?;
+    find_owner_in_cache(&caches.deployments, namespace, parent).map(|_| parent.clone())
 }
 
 fn cached_replicas(caches: &Caches, namespace: &str, owner: &OwnerReference) -> Option<i32> {
     match owner.kind.as_str() {
-        "Deployment" => find(&caches.deployments, namespace, owner)?.spec.as_ref()?.replicas,
-        "StatefulSet" => find(&caches.stateful_sets, namespace, owner)?.spec.as_ref()?.replicas,
-        "ReplicaSet" => Some(find(&caches.replica_sets, namespace, owner)?.replicas()),
+        "Deployment" => {
+            find_owner_in_cache(&caches.deployments, namespace, owner)?.spec.as_ref()?.replicas
+        }
+        "StatefulSet" => {
+            find_owner_in_cache(&caches.stateful_sets, namespace, owner)?.spec.as_ref()?.replicas
+        }
+        "ReplicaSet" => {
+            Some(find_owner_in_cache(&caches.replica_sets, namespace, owner)?.replicas())
+        }
         "ReplicationController" => {
-            Some(find(&caches.replication_controllers, namespace, owner)?.replicas())
+            Some(find_owner_in_cache(&caches.replication_controllers, namespace, owner)?.replicas())
         }
         _ => None,
     }
 }
 
 /// The owner in a cache. The uid tells it from a custom kind of the same name.
-fn find<K>(cache: &Cache<K>, namespace: &str, owner: &OwnerReference) -> Option<Arc<K>>
+fn find_owner_in_cache<K>(
+    cache: &Cache<K>,
+    namespace: &str,
+    owner: &OwnerReference,
+) -> Option<Arc<K>>
 where
     K: Resource + Clone + Send + Sync + 'static,
 {
-    let found = cache.get(&Key::new(namespace, &owner.name));
-    found.filter(|found| meta::uid(found.meta()) == owner.uid)
+    let object = cache.get(&Key::new(namespace, &owner.name))?;
+    let has_same_uid = meta::uid(object.meta()) == owner.uid;
+    has_same_uid.then_some(object)
 }
 
 /// The replicas in the owner's subresource `scale`.
-async fn scale_of(
-    targets: &Targets,
+async fn fetch_replicas_from_scale(
+    scale_client: &ScaleClient,
     namespace: &str,
     owner: &OwnerReference,
 ) -> Result<i32, Error> {
     let OwnerReference { api_version, kind, name, uid, .. } = owner.clone();
     let target = CrossVersionObjectReference { api_version: Some(api_version), kind, name };
-    let why = match targets.scale(namespace, &target).await {
+    let cause = match scale_client.get_scale(namespace, &target).await {
         Ok(scale) if scale.metadata.uid == Some(uid) => {
             return Ok(scale.spec.and_then(|spec| spec.replicas).unwrap_or(0));
         }
@@ -87,7 +99,7 @@ async fn scale_of(
         Err(error) => error.to_string(),
     };
     Err(Error::Unfinished(format!(
-        "cannot read the scale of {} {}: {why}; a whole number in minAvailable needs none",
+        "cannot read the scale of {} {}: {cause}; a whole number in minAvailable needs none",
         owner.kind, owner.name
     )))
 }

@@ -4,7 +4,6 @@
 //! failure policy would take a later crash of that pod for a disruption.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
@@ -30,7 +29,8 @@ impl StaleDisruptions {
     pub(crate) fn new(context: &Context) -> (Arc<Self>, Queue<Key>) {
         let queue = Queue::new();
         queue.watches(&context.caches.pods, |_, new| {
-            new.filter(|pod| marked_at(pod).is_some()).map(|pod| Key::of(&pod.metadata))
+            new.filter(|pod| disruption_target_since(pod).is_some())
+                .map(|pod| Key::of(&pod.metadata))
         });
         (Arc::new(Self { context: context.clone() }), queue)
     }
@@ -43,10 +43,10 @@ impl Controller for StaleDisruptions {
     async fn pass(&self, key: &Key) -> Result<Next, Error> {
         let Some(pod) = self.context.caches.pods.get(key) else { return Ok(Next::OnChange) };
         let now = meta::now();
-        let wait = marked_at(&pod)
-            .map(|marked| DELETION_TIMEOUT.saturating_sub(skiff_clock::elapsed(marked, now)));
-        if wait != Some(Duration::ZERO) {
-            return Ok(wait.into());
+        let Some(marked_at) = disruption_target_since(&pod) else { return Ok(Next::OnChange) };
+        let remaining = DELETION_TIMEOUT.saturating_sub(skiff_clock::elapsed(marked_at, now));
+        if !remaining.is_zero() {
+            return Ok(Next::After(remaining));
         }
         let patch = json!({
             "metadata": { "resourceVersion": pod.metadata.resource_version },
@@ -64,11 +64,13 @@ impl Controller for StaleDisruptions {
 }
 
 /// The time since which the pod awaits its deletion. A node ends pods without deleting them.
-fn marked_at(pod: &Pod) -> Option<Timestamp> {
-    let mark = skiff_api::pod::condition(pod, DISRUPTION_TARGET)?;
-    let is_by_node = mark.reason.as_deref() == Some("TerminationByKubelet");
-    (mark.status == "True" && !is_by_node && pods::is_active(pod))
-        .then(|| mark.last_transition_time.as_ref().map_or(Timestamp::UNIX_EPOCH, |time| time.0))
+fn disruption_target_since(pod: &Pod) -> Option<Timestamp> {
+    let condition = skiff_api::pod::condition(pod, DISRUPTION_TARGET)?;
+    let is_set_by_node = condition.reason.as_deref() == Some("TerminationByKubelet");
+    if condition.status != "True" || is_set_by_node || !pods::is_active(pod) {
+        return None;
+    }
+    Some(condition.last_transition_time.as_ref().map_or(Timestamp::UNIX_EPOCH, |time| time.0))
 }
 
 #[cfg(test)]
@@ -77,7 +79,7 @@ mod tests {
     use crate::testing::{self, at, typed};
 
     #[tokio::test]
-    async fn only_old_marks_of_staying_pods_are_reset() {
+    async fn only_old_conditions_of_active_pods_are_reset() {
         for (phase, status, reason, since, writes) in [
             ("Running", "True", "PreemptionByScheduler", at(0), 1),
             ("Running", "True", "PreemptionByScheduler", meta::now(), 0),
@@ -85,7 +87,7 @@ mod tests {
             ("Running", "True", "TerminationByKubelet", at(0), 0),
             ("Running", "False", "", at(0), 0),
         ] {
-            let (client, asked) = testing::server([200]);
+            let (client, requests) = testing::fake_server([200]);
             let context = testing::context(client);
             let mut pod = testing::pod("p");
             pod.status = typed(json!({ "phase": phase, "conditions": [{
@@ -95,7 +97,7 @@ mod tests {
             let key = Key::of(&pod.metadata);
             context.caches.pods.apply(pod);
             StaleDisruptions { context }.pass(&key).await.unwrap();
-            assert_eq!(asked.lock().len(), writes, "{phase} {status} {reason} {since}");
+            assert_eq!(requests.lock().len(), writes, "{phase} {status} {reason} {since}");
         }
     }
 }

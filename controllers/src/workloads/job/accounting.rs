@@ -13,191 +13,239 @@ use k8s_openapi::api::batch::v1::{JobSpec, JobStatus, UncountedTerminatedPods};
 use k8s_openapi::api::core::v1::Pod;
 use skiff_api::indexes::Indexes;
 
-use super::conditions::Ending;
-use super::policy::{Failure, has_failed, judge};
-use super::{INDEX, INDEX_FAILURES, TRACKING, is_indexed};
+use super::conditions::JobOutcome;
+use super::policy::{FailureAction, failure_action_for_pod, has_pod_failed};
+use super::{COMPLETION_INDEX_KEY, INDEX_FAILURES_ANNOTATION, TRACKING_FINALIZER, is_indexed};
 use crate::framework::meta;
 use crate::framework::pods;
 
 /// Largest number of uids in the status: more would make it larger than the job.
-const UNCOUNTED_LIMIT: usize = 500;
+const MAX_UNCOUNTED_UIDS: usize = 500;
 
 /// Results of a job's pods, written to the status or not.
 #[derive(Debug, Default)]
-pub(super) struct Tally {
+pub(super) struct PodResults {
     /// Pods, or indexes, that succeeded.
     pub(super) succeeded: i32,
     /// Pods that failed and count.
     pub(super) failed: i32,
     /// Indexes that succeeded.
-    pub(super) completed: Indexes,
+    pub(super) completed_indexes: Indexes,
     /// Indexes that are not retried, if the job limits failures per index.
     pub(super) failed_indexes: Option<Indexes>,
 }
 
 /// Replaces uids in the status whose pods are gone by counts.
-pub(super) fn settle(status: &mut JobStatus, observed: &[Arc<Pod>]) {
-    let held: HashSet<&str> = (observed.iter())
-        .filter(|pod| is_tracked(pod))
+pub(super) fn move_released_uids_to_counts(status: &mut JobStatus, observed: &[Arc<Pod>]) {
+    let tracked_uids: HashSet<&str> = observed
+        .iter()
+        .filter(|pod| has_tracking_finalizer(pod))
         .map(|pod| meta::uid(&pod.metadata))
         .collect();
     let mut uncounted = status.uncounted_terminated_pods.take().unwrap_or_default();
-    let settle = |list: &mut Option<Vec<String>>, count: &mut Option<i32>| {
-        let before = list.as_ref().map_or(0, Vec::len);
-        list.iter_mut().for_each(|uids| uids.retain(|uid| held.contains(uid.as_str())));
-        let counted = before.saturating_sub(list.as_ref().map_or(0, Vec::len));
-        if counted > 0 {
-            let more = i32::try_from(counted).unwrap_or(i32::MAX);
-            *count = Some(count.unwrap_or(0).saturating_add(more));
+    let move_to_count = |list: &mut Option<Vec<String>>, count: &mut Option<i32>| {
+        let Some(uids) = list.as_mut() else { return };
+        let length_before = uids.len();
+        uids.retain(|uid| tracked_uids.contains(uid.as_str()));
+        let removed = length_before.saturating_sub(uids.len());
+        if removed > 0 {
+            let increase = i32::try_from(removed).unwrap_or(i32::MAX);
+            *count = Some(count.unwrap_or(0).saturating_add(increase));
         }
         list.take_if(|uids| uids.is_empty());
     };
-    settle(&mut uncounted.succeeded, &mut status.succeeded);
-    settle(&mut uncounted.failed, &mut status.failed);
+    move_to_count(&mut uncounted.succeeded, &mut status.succeeded);
+    move_to_count(&mut uncounted.failed, &mut status.failed);
     status.uncounted_terminated_pods = Some(uncounted);
 }
 
 /// Adds up the status and the pods that it does not contain yet.
-pub(super) fn tally(spec: &JobSpec, status: &JobStatus, observed: &[Arc<Pod>]) -> Tally {
-    let written = Written::of(status);
-    let new = |known: &HashSet<&str>, counts: &dyn Fn(&Pod) -> bool| {
-        let pods = observed.iter().filter(|pod| is_tracked(pod) && is_in_range(spec, pod));
-        let new = pods.filter(|pod| !known.contains(meta::uid(&pod.metadata)) && counts(pod));
-        i32::try_from(new.count().saturating_add(known.len())).unwrap_or(i32::MAX)
+pub(super) fn total_pod_results(
+    spec: &JobSpec,
+    status: &JobStatus,
+    observed: &[Arc<Pod>],
+) -> PodResults {
+    let uncounted = UncountedUids::from_status(status);
+    let tracked_pods = || {
+        observed.iter().filter(|pod| has_tracking_finalizer(pod) && is_index_in_range(spec, pod))
     };
-    let counts = |pod: &Pod| has_failed(spec, pod) && judge(spec, pod) != Failure::Ignored;
-    // A deleted pod that is written as failed may still exit with 0.
-    let succeeds = |pod: &Pod| {
-        pods::phase(pod) == "Succeeded" && !written.failed.contains(meta::uid(&pod.metadata))
+    let counts_as_failed = |pod: &Pod| {
+        has_pod_failed(spec, pod) && failure_action_for_pod(spec, pod) != FailureAction::Ignore
     };
-    let mut tally = Tally {
-        failed: status.failed.unwrap_or(0).saturating_add(new(&written.failed, &counts)),
-        ..Tally::default()
+    // A terminating pod that the status already lists as failed may still exit with code 0.
+    // Such a pod does not also count as succeeded.
+    let counts_as_succeeded = |pod: &Pod| {
+        pods::phase(pod) == "Succeeded" && !uncounted.failed.contains(meta::uid(&pod.metadata))
+    };
+
+    // Counts the listed UIDs, plus the pods that have the outcome but are not listed yet.
+    let count_pods = |listed_uids: &HashSet<&str>, has_outcome: &dyn Fn(&Pod) -> bool| {
+        let unlisted_pods = tracked_pods()
+            .filter(|pod| !listed_uids.contains(meta::uid(&pod.metadata)) && has_outcome(pod));
+        i32::try_from(unlisted_pods.count().saturating_add(listed_uids.len())).unwrap_or(i32::MAX)
+    };
+    let new_failures = count_pods(&uncounted.failed, &counts_as_failed);
+    let mut results = PodResults {
+        failed: status.failed.unwrap_or(0).saturating_add(new_failures),
+        ..PodResults::default()
     };
     if !is_indexed(spec) {
-        let new = new(&written.succeeded, &succeeds);
-        tally.succeeded = status.succeeded.unwrap_or(0).saturating_add(new);
-        return tally;
+        let new_successes = count_pods(&uncounted.succeeded, &counts_as_succeeded);
+        results.succeeded = status.succeeded.unwrap_or(0).saturating_add(new_successes);
+        return results;
     }
-    let indexes = |counts: &dyn Fn(&Pod) -> bool| {
-        let pods = observed.iter().filter(|pod| is_tracked(pod) && is_in_range(spec, pod));
-        pods.filter(|pod| counts(pod)).filter_map(|pod| index_of(pod)).collect::<Vec<_>>()
+
+    // An indexed Job counts its successes by index.
+    let indexes_of_pods = |has_outcome: &dyn Fn(&Pod) -> bool| {
+        let matching_pods = tracked_pods().filter(|pod| has_outcome(pod));
+        matching_pods.filter_map(|pod| completion_index(pod)).collect::<Vec<_>>()
     };
     let completions = spec.completions.unwrap_or(0);
-    let read =
+    let parse_indexes =
         |text: &Option<String>| Indexes::parse(text.as_deref().unwrap_or_default(), completions);
-    // An index keeps its first result: the server refuses a status with both.
-    let failed = read(&status.failed_indexes);
-    let done = indexes(&succeeds).into_iter().filter(|index| !failed.contains(*index));
-    tally.completed = read(&status.completed_indexes).with(done);
-    tally.succeeded = tally.completed.count();
-    tally.failed_indexes = spec.backoff_limit_per_index.map(|limit| {
-        let given_up = |pod: &Pod| {
-            has_failed(spec, pod)
-                && match judge(spec, pod) {
-                    Failure::EndsIndex => true,
-                    Failure::Ignored => false,
-                    Failure::Counts | Failure::EndsJob(_) => number(pod, INDEX_FAILURES) >= limit,
+
+    // An index keeps its first result, because the API server rejects a status that lists an
+    // index as both completed and failed.
+    let already_failed = parse_indexes(&status.failed_indexes);
+    let succeeded_indexes = indexes_of_pods(&counts_as_succeeded);
+    let newly_completed =
+        succeeded_indexes.into_iter().filter(|index| !already_failed.contains(*index));
+    results.completed_indexes = parse_indexes(&status.completed_indexes).with(newly_completed);
+    results.succeeded = results.completed_indexes.count();
+
+    if let Some(limit) = spec.backoff_limit_per_index {
+        let fails_its_index = |pod: &Pod| {
+            if !has_pod_failed(spec, pod) {
+                return false;
+            }
+            match failure_action_for_pod(spec, pod) {
+                FailureAction::FailIndex => true,
+                FailureAction::Ignore => false,
+                FailureAction::Count | FailureAction::FailJob(_) => {
+                    count_in_annotation(pod, INDEX_FAILURES_ANNOTATION) >= limit
                 }
+            }
         };
-        failed
-            .with(indexes(&given_up).into_iter().filter(|index| !tally.completed.contains(*index)))
-    });
-    tally
+        let newly_failed = indexes_of_pods(&fails_its_index)
+            .into_iter()
+            .filter(|index| !results.completed_indexes.contains(*index));
+        let failed_indexes = already_failed.with(newly_failed);
+        results.failed_indexes = Some(failed_indexes);
+    }
+    results
 }
 
 /// Adds ended pods to the status, and returns those whose finalizer can be removed
-/// because their result is written. Failed pods in `kept` stay, since their
+/// because their result is written. Failed pods in `awaiting_replacement` stay, since their
 /// replacement takes over their count of failures.
-pub(super) fn enter(
+pub(super) fn record_finished_pods(
     spec: &JobSpec,
     status: &mut JobStatus,
     observed: &[Arc<Pod>],
-    tally: &Tally,
-    ending: Option<&Ending>,
-    kept: &BTreeMap<i32, Arc<Pod>>,
+    results: &PodResults,
+    outcome: Option<&JobOutcome>,
+    awaiting_replacement: &BTreeMap<i32, Arc<Pod>>,
 ) -> Vec<Arc<Pod>> {
     let completions = spec.completions.unwrap_or(0);
-    let text = status.completed_indexes.as_deref().unwrap_or_default();
-    let done = Indexes::parse(text, completions);
-    let kept: BTreeSet<&str> = kept.values().map(|pod| meta::uid(&pod.metadata)).collect();
-    let mut let_go = Vec::new();
-    let mut succeeded = Vec::new();
-    let mut failed = Vec::new();
-    let written = Written::of(status);
-    let known = written.succeeded.len().saturating_add(written.failed.len());
-    for pod in observed.iter().filter(|pod| is_tracked(pod)) {
+    let stored_text = status.completed_indexes.as_deref().unwrap_or_default();
+    let stored_completed_indexes = Indexes::parse(stored_text, completions);
+    let uids_awaiting_replacement: BTreeSet<&str> =
+        awaiting_replacement.values().map(|pod| meta::uid(&pod.metadata)).collect();
+    let listed = UncountedUids::from_status(status);
+    let listed_count = listed.succeeded.len().saturating_add(listed.failed.len());
+
+    // For each finished pod, either add its UID to the status or remove its finalizer.
+    let mut pods_to_untrack = Vec::new();
+    let mut new_succeeded_uids = Vec::new();
+    let mut new_failed_uids = Vec::new();
+    for pod in observed.iter().filter(|pod| has_tracking_finalizer(pod)) {
         let uid = meta::uid(&pod.metadata);
-        let succeeds = pods::phase(pod) == "Succeeded";
-        let fails = has_failed(spec, pod);
-        let ended = succeeds || (fails && !kept.contains(uid));
-        if !ended && ending.is_none() {
+        let has_succeeded = pods::phase(pod) == "Succeeded";
+        let has_failed = has_pod_failed(spec, pod);
+        let is_ready_to_count =
+            has_succeeded || (has_failed && !uids_awaiting_replacement.contains(uid));
+        if !is_ready_to_count && outcome.is_none() {
             continue;
         }
-        // When a job fails, its remaining pods count as failed, too.
-        let fails = fails || ending.is_some_and(|ending| !ending.succeeds);
-        let is_known = written.failed.contains(uid) || written.succeeded.contains(uid);
-        let by_index = succeeds && is_indexed(spec);
-        let counts = !is_known && is_in_range(spec, pod);
-        let is_new = |index| tally.completed.contains(index) && !done.contains(index);
-        if counts && by_index && index_of(pod).is_some_and(is_new) {
-            // This pass writes its index, the next one removes the finalizer.
-            continue;
-        }
-        let list = if !counts || by_index {
-            None
-        } else if succeeds {
-            Some(&mut succeeded)
-        } else {
-            Some(&mut failed).filter(|_| fails && judge(spec, pod) != Failure::Ignored)
+        // When a Job fails, its remaining pods count as failed too.
+        let counts_as_failed = has_failed || outcome.is_some_and(|outcome| !outcome.is_success);
+        let is_listed = listed.failed.contains(uid) || listed.succeeded.contains(uid);
+        let needs_counting = !is_listed && is_index_in_range(spec, pod);
+        let is_counted_by_index = has_succeeded && is_indexed(spec);
+        let is_newly_completed = |index| {
+            results.completed_indexes.contains(index) && !stored_completed_indexes.contains(index)
         };
-        match list {
-            None => let_go.push(Arc::clone(pod)),
-            Some(list) => list.push(uid.to_owned()),
+        if needs_counting
+            && is_counted_by_index
+            && completion_index(pod).is_some_and(is_newly_completed)
+        {
+            // This pass writes the pod's index to the status. The next pass removes the finalizer.
+            continue;
+        }
+
+        let is_counted_by_uid = needs_counting && !is_counted_by_index;
+        if is_counted_by_uid && has_succeeded {
+            new_succeeded_uids.push(uid.to_owned());
+        } else if is_counted_by_uid
+            && counts_as_failed
+            && failure_action_for_pod(spec, pod) != FailureAction::Ignore
+        {
+            new_failed_uids.push(uid.to_owned());
+        } else {
+            pods_to_untrack.push(Arc::clone(pod));
         }
     }
+
+    // Add as many new UIDs as fit into the status. A later pass adds the other UIDs.
     let uncounted = status.uncounted_terminated_pods.get_or_insert_default();
-    let mut room = UNCOUNTED_LIMIT.saturating_sub(known);
-    for (list, new) in [(&mut uncounted.succeeded, succeeded), (&mut uncounted.failed, failed)] {
-        let new: Vec<String> = new.into_iter().take(room).collect();
-        room = room.saturating_sub(new.len());
-        if !new.is_empty() {
-            list.get_or_insert_default().extend(new);
+    let mut free_entries = MAX_UNCOUNTED_UIDS.saturating_sub(listed_count);
+    let additions =
+        [(&mut uncounted.succeeded, new_succeeded_uids), (&mut uncounted.failed, new_failed_uids)];
+    for (list, mut new_uids) in additions {
+        new_uids.truncate(free_entries);
+        free_entries = free_entries.saturating_sub(new_uids.len());
+        if !new_uids.is_empty() {
+            list.get_or_insert_default().extend(new_uids);
         }
     }
+
     if is_indexed(spec) {
-        let text = tally.completed.to_string();
+        let text = results.completed_indexes.to_string();
         status.completed_indexes = (!text.is_empty()).then_some(text);
-        status.succeeded = Some(tally.succeeded).filter(|count| *count > 0);
-        status.failed_indexes = tally.failed_indexes.as_ref().map(ToString::to_string);
+        status.succeeded = Some(results.succeeded).filter(|count| *count > 0);
+        status.failed_indexes = results.failed_indexes.as_ref().map(ToString::to_string);
     }
-    let_go
+    pods_to_untrack
 }
 
 /// The newest failed pod of each index that needs a replacement. It stays until the
 /// replacement exists, which continues its count of failures.
-pub(super) fn to_replace(
+pub(super) fn failed_pods_awaiting_replacement(
     spec: &JobSpec,
     observed: &[Arc<Pod>],
-    tally: &Tally,
+    results: &PodResults,
 ) -> BTreeMap<i32, Arc<Pod>> {
-    let Some(given_up) = &tally.failed_indexes else { return BTreeMap::new() };
-    let active: HashSet<i32> = observed
+    let Some(failed_indexes) = &results.failed_indexes else { return BTreeMap::new() };
+    let active_indexes: HashSet<i32> = observed
         .iter()
         .filter(|pod| pods::is_active(pod))
-        .filter_map(|pod| index_of(pod))
+        .filter_map(|pod| completion_index(pod))
         .collect();
     let mut newest: BTreeMap<i32, Arc<Pod>> = BTreeMap::new();
     for pod in observed {
-        let open = |index: &i32| {
-            !tally.completed.contains(*index)
-                && !given_up.contains(*index)
-                && !active.contains(index)
-        };
-        let failed = is_tracked(pod) && is_in_range(spec, pod) && has_failed(spec, pod);
-        let Some(index) = index_of(pod).filter(|index| failed && open(index)) else { continue };
-        let age = |pod: &Pod| (failures(pod), ended_at(pod));
-        if newest.get(&index).is_none_or(|known| age(known) <= age(pod)) {
+        let is_tracked_failure = has_tracking_finalizer(pod)
+            && is_index_in_range(spec, pod)
+            && has_pod_failed(spec, pod);
+        let Some(index) = completion_index(pod) else { continue };
+        let needs_new_pod = !results.completed_indexes.contains(index)
+            && !failed_indexes.contains(index)
+            && !active_indexes.contains(&index);
+        if !is_tracked_failure || !needs_new_pod {
+            continue;
+        }
+        // A pod is newer if more failures came before it, or else if it finished later.
+        let recency = |pod: &Pod| (earlier_index_failures(pod), pod_finished_at(pod));
+        if newest.get(&index).is_none_or(|other| recency(other) <= recency(pod)) {
             newest.insert(index, Arc::clone(pod));
         }
     }
@@ -205,76 +253,87 @@ pub(super) fn to_replace(
 }
 
 /// The uids in the status.
-struct Written<'a> {
+struct UncountedUids<'a> {
     succeeded: HashSet<&'a str>,
     failed: HashSet<&'a str>,
 }
 
-impl<'a> Written<'a> {
-    fn of(status: &'a JobStatus) -> Self {
-        static NONE: UncountedTerminatedPods =
+impl<'a> UncountedUids<'a> {
+    fn from_status(status: &'a JobStatus) -> Self {
+        static EMPTY: UncountedTerminatedPods =
             UncountedTerminatedPods { failed: None, succeeded: None };
-        let uncounted = status.uncounted_terminated_pods.as_ref().unwrap_or(&NONE);
-        let set =
+        let uncounted = status.uncounted_terminated_pods.as_ref().unwrap_or(&EMPTY);
+        let to_set =
             |list: &'a Option<Vec<String>>| list.iter().flatten().map(String::as_str).collect();
-        Self { succeeded: set(&uncounted.succeeded), failed: set(&uncounted.failed) }
+        Self { succeeded: to_set(&uncounted.succeeded), failed: to_set(&uncounted.failed) }
     }
 }
 
 /// Whether the counts contain every ended pod.
-pub(super) fn is_complete(status: &JobStatus) -> bool {
-    let written = Written::of(status);
-    written.succeeded.is_empty() && written.failed.is_empty()
+pub(super) fn are_all_pods_counted(status: &JobStatus) -> bool {
+    let uncounted = UncountedUids::from_status(status);
+    uncounted.succeeded.is_empty() && uncounted.failed.is_empty()
 }
 
 /// Whether the pod has the tracking finalizer.
-pub(super) fn is_tracked(pod: &Pod) -> bool {
-    meta::has_finalizer(&pod.metadata, TRACKING)
+pub(super) fn has_tracking_finalizer(pod: &Pod) -> bool {
+    meta::has_finalizer(&pod.metadata, TRACKING_FINALIZER)
 }
 
 /// Whether the pod's end is a result. Surplus pods lose their finalizer and are then deleted.
-pub(super) fn has_result(pod: &Pod) -> bool {
-    is_tracked(pod) || !meta::is_deleting(&pod.metadata)
+pub(super) fn pod_outcome_counts(pod: &Pod) -> bool {
+    has_tracking_finalizer(pod) || !meta::is_deleting(&pod.metadata)
 }
 
 /// Whether the pod's index is within the job's current `completions`.
-pub(super) fn is_in_range(spec: &JobSpec, pod: &Pod) -> bool {
-    !is_indexed(spec) || index_of(pod).is_some_and(|index| index < spec.completions.unwrap_or(0))
+pub(super) fn is_index_in_range(spec: &JobSpec, pod: &Pod) -> bool {
+    if !is_indexed(spec) {
+        return true;
+    }
+    let completions = spec.completions.unwrap_or(0);
+    completion_index(pod).is_some_and(|index| index < completions)
 }
 
 /// The pod's completion index.
-pub(super) fn index_of(pod: &Pod) -> Option<i32> {
-    meta::annotation(&pod.metadata, INDEX)?.parse().ok().filter(|index| *index >= 0)
+pub(super) fn completion_index(pod: &Pod) -> Option<i32> {
+    meta::annotation(&pod.metadata, COMPLETION_INDEX_KEY)?.parse().ok().filter(|index| *index >= 0)
 }
 
 /// The number in an annotation of the pod, 0 if there is none.
-pub(super) fn number(pod: &Pod, annotation: &str) -> i32 {
+pub(super) fn count_in_annotation(pod: &Pod, annotation: &str) -> i32 {
     let number = meta::annotation(&pod.metadata, annotation).and_then(|text| text.parse().ok());
     number.filter(|number| *number >= 0).unwrap_or(0)
 }
 
 /// Earlier failures of the pod's index, counted or ignored.
-pub(super) fn failures(pod: &Pod) -> i32 {
-    number(pod, INDEX_FAILURES).saturating_add(number(pod, super::INDEX_IGNORED_FAILURES))
+pub(super) fn earlier_index_failures(pod: &Pod) -> i32 {
+    let counted = count_in_annotation(pod, INDEX_FAILURES_ANNOTATION);
+    let ignored = count_in_annotation(pod, super::INDEX_IGNORED_FAILURES_ANNOTATION);
+    counted.saturating_add(ignored)
 }
 
 /// Time at which the pod's last container ended; otherwise when the pod became
 /// unready, was deleted or was created.
-pub(super) fn ended_at(pod: &Pod) -> Option<jiff::Timestamp> {
+pub(super) fn pod_finished_at(pod: &Pod) -> Option<jiff::Timestamp> {
     let statuses = pod.status.iter().flat_map(|status| status.container_statuses.iter().flatten());
-    let ends = statuses
+    // This is `None` if any container has not exited.
+    let exit_times: Option<Vec<_>> = statuses
         .chain(pods::sidecar_statuses(pod))
-        .map(|container| container.state.as_ref()?.terminated.as_ref()?.finished_at.as_ref());
-    let ready = pods::condition(pod, "Ready").filter(|ready| ready.status == "False");
-    let unready = ready.and_then(|ready| ready.last_transition_time.as_ref());
-    let asked = pod.metadata.deletion_timestamp.as_ref().map(|deadline| {
-        let grace = meta::seconds(pod.metadata.deletion_grace_period_seconds.unwrap_or(0));
-        deadline.0.checked_sub(grace).unwrap_or(deadline.0)
-    });
-    ends.collect::<Option<Vec<_>>>()
-        .and_then(|ends| ends.into_iter().max())
-        .or(unready)
-        .map(|time| time.0)
-        .or(asked)
-        .or_else(|| pod.metadata.creation_timestamp.as_ref().map(|time| time.0))
+        .map(|container| container.state.as_ref()?.terminated.as_ref()?.finished_at.as_ref())
+        .collect();
+    if let Some(last_exit) = exit_times.and_then(|times| times.into_iter().max()) {
+        return Some(last_exit.0);
+    }
+    if let Some(ready) = pods::condition(pod, "Ready")
+        && ready.status == "False"
+        && let Some(unready_since) = &ready.last_transition_time
+    {
+        return Some(unready_since.0);
+    }
+    if let Some(deadline) = &pod.metadata.deletion_timestamp {
+        // The deletion timestamp is the end of the grace period, not the time of the request.
+        let grace_period = meta::seconds(pod.metadata.deletion_grace_period_seconds.unwrap_or(0));
+        return Some(deadline.0.checked_sub(grace_period).unwrap_or(deadline.0));
+    }
+    pod.metadata.creation_timestamp.as_ref().map(|time| time.0)
 }

@@ -10,67 +10,76 @@ use crate::framework::meta;
 
 /// Result and reason of a job's end.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Ending {
+pub(super) struct JobOutcome {
     /// Whether the job succeeded.
-    pub(super) succeeds: bool,
+    pub(super) is_success: bool,
     /// The reason for programs, one word.
     pub(super) reason: String,
     /// The reason for people.
     pub(super) message: String,
 }
 
-impl Ending {
+impl JobOutcome {
     /// A job that has failed.
     pub(super) fn failure(reason: &str, message: &str) -> Self {
-        Self { succeeds: false, reason: reason.into(), message: message.into() }
+        Self { is_success: false, reason: reason.into(), message: message.into() }
     }
 
     /// A job that has succeeded.
     pub(super) fn success(reason: &str, message: &str) -> Self {
-        Self { succeeds: true, reason: reason.into(), message: message.into() }
+        Self { is_success: true, reason: reason.into(), message: message.into() }
     }
 
     /// The ending that the status reports already.
-    pub(super) fn reported(status: &JobStatus) -> Option<Self> {
-        let reported = |type_, succeeds| {
-            let condition = conditions::find(status.conditions.as_ref()?, type_)
-                .filter(|one| one.status == "True")?;
+    pub(super) fn from_conditions(status: &JobStatus) -> Option<Self> {
+        let outcome_from_condition = |type_, is_success| {
+            let all_conditions = status.conditions.as_ref()?;
+            let condition = conditions::find(all_conditions, type_)?;
+            if condition.status != "True" {
+                return None;
+            }
             Some(Self {
-                succeeds,
+                is_success,
                 reason: condition.reason.clone().unwrap_or_default(),
                 message: condition.message.clone().unwrap_or_default(),
             })
         };
-        reported("SuccessCriteriaMet", true).or_else(|| reported("FailureTarget", false))
+        outcome_from_condition("SuccessCriteriaMet", true)
+            .or_else(|| outcome_from_condition("FailureTarget", false))
     }
 
-    /// Reports the reason for the end, and the end itself unless pods are `left`.
-    pub(super) fn report(&self, status: &mut JobStatus, left: bool, now: Timestamp) {
-        let (target, end) = if self.succeeds {
+    /// Reports the reason for the end, and the end itself unless pods are `has_pods_left`.
+    pub(super) fn set_conditions(
+        &self,
+        status: &mut JobStatus,
+        has_pods_left: bool,
+        now: Timestamp,
+    ) {
+        let (interim_condition, final_condition) = if self.is_success {
             ("SuccessCriteriaMet", "Complete")
         } else {
             ("FailureTarget", "Failed")
         };
-        set(status, target, "True", &self.reason, &self.message, now);
-        if left {
+        set_condition(status, interim_condition, "True", &self.reason, &self.message, now);
+        if has_pods_left {
             return;
         }
-        set(status, end, "True", &self.reason, &self.message, now);
+        set_condition(status, final_condition, "True", &self.reason, &self.message, now);
         // A suspended job has no start, and a clock that was set may be behind it.
         let start = status.start_time.get_or_insert_with(|| meta::time(now));
-        if self.succeeds {
+        if self.is_success {
             status.completion_time = Some(meta::time(now.max(start.0)));
         }
     }
 }
 
 /// Reports that the job is suspended, or resumed after that.
-pub(super) fn suspend(status: &mut JobStatus, suspended: bool, now: Timestamp) {
+pub(super) fn update_suspended_condition(status: &mut JobStatus, suspended: bool, now: Timestamp) {
     if suspended {
         status.start_time = None;
-        set(status, "Suspended", "True", "JobSuspended", "Job suspended", now);
+        set_condition(status, "Suspended", "True", "JobSuspended", "Job suspended", now);
     } else if is_suspended(status) {
-        set(status, "Suspended", "False", "JobResumed", "Job resumed", now);
+        set_condition(status, "Suspended", "False", "JobResumed", "Job resumed", now);
     }
 }
 
@@ -79,7 +88,7 @@ pub(super) fn is_suspended(status: &JobStatus) -> bool {
     conditions::is_true(status.conditions.iter().flatten(), "Suspended")
 }
 
-fn set(
+fn set_condition(
     status: &mut JobStatus,
     type_: &str,
     value: &str,
@@ -87,11 +96,11 @@ fn set(
     message: &str,
     now: Timestamp,
 ) {
-    let all = status.conditions.get_or_insert_default();
-    if conditions::has(&*all, type_, value) {
+    let all_conditions = status.conditions.get_or_insert_default();
+    if conditions::has(&*all_conditions, type_, value) {
         return;
     }
-    let new = JobCondition {
+    let condition = JobCondition {
         type_: type_.into(),
         status: value.into(),
         reason: Some(reason.into()),
@@ -99,5 +108,5 @@ fn set(
         last_probe_time: Some(meta::time(now)),
         last_transition_time: Some(meta::time(now)),
     };
-    conditions::set_last(all, new);
+    conditions::set_last(all_conditions, condition);
 }

@@ -35,9 +35,9 @@ use skiff_api::job;
 use skiff_api::reasons;
 use skiff_api::shape::equal;
 
-use self::orphans::{Fate, fate};
-use self::plan::{NewPod, Plan, expires_in, plan};
-use self::retry::Retries;
+use self::orphans::{TrackingState, pod_tracking_state};
+use self::plan::{JobPlan, PlannedPod, plan_job, time_until_expiry};
+use self::retry::JobBackOff;
 use crate::framework::context::Context;
 use crate::framework::error::{Doing, Error, ignore_not_found};
 use crate::framework::events::Severity::{Normal, Warning};
@@ -46,24 +46,25 @@ use crate::framework::meta::{self, Key};
 use crate::framework::pods;
 use crate::framework::queue::Queue;
 use crate::framework::runner::{Controller, Next};
-use crate::framework::triggers::selecting;
+use crate::framework::triggers::keys_of_selecting_objects;
 use crate::workloads::claim::{apply_claim, plan_claim};
 use crate::workloads::cronjob;
 use crate::workloads::pod_control::PodControl;
 
 const COMPONENT: &str = "job-controller";
 /// Finalizer that keeps an ended pod until it has been counted.
-const TRACKING: &str = "batch.kubernetes.io/job-tracking";
+const TRACKING_FINALIZER: &str = "batch.kubernetes.io/job-tracking";
 /// Annotation and label of a pod: its completion index in an indexed job.
-const INDEX: &str = "batch.kubernetes.io/job-completion-index";
+const COMPLETION_INDEX_KEY: &str = "batch.kubernetes.io/job-completion-index";
 /// Annotation of a pod: earlier failures of its index, if the job limits them.
-const INDEX_FAILURES: &str = "batch.kubernetes.io/job-index-failure-count";
+const INDEX_FAILURES_ANNOTATION: &str = "batch.kubernetes.io/job-index-failure-count";
 /// Annotation of a pod: earlier failures of its index that the policy ignored.
-const INDEX_IGNORED_FAILURES: &str = "batch.kubernetes.io/job-index-ignored-failure-count";
+const INDEX_IGNORED_FAILURES_ANNOTATION: &str =
+    "batch.kubernetes.io/job-index-ignored-failure-count";
 
 /// Subject of a pass.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub(crate) enum Task {
+pub(crate) enum JobQueueKey {
     /// A job with its pods.
     Job(Key),
     /// A pod that may have lost its job.
@@ -73,106 +74,133 @@ pub(crate) enum Task {
 pub(crate) struct Jobs {
     context: Context,
     pods: PodControl,
-    queue: Queue<Task>,
+    queue: Queue<JobQueueKey>,
     /// Writes to the jobs themselves.
-    own: Expectations<Key>,
+    job_expectations: Expectations<Key>,
     /// The back-off of each job, with the job's uid.
-    retries: Mutex<HashMap<Key, (String, Retries)>>,
+    back_offs: Mutex<HashMap<Key, (String, JobBackOff)>>,
 }
 
 impl Jobs {
     /// The controller and the queue that the caches feed.
-    pub(crate) fn new(context: &Context) -> (Arc<Self>, Queue<Task>) {
+    pub(crate) fn new(context: &Context) -> (Arc<Self>, Queue<JobQueueKey>) {
         let queue = Queue::new();
         let caches = &context.caches;
-        let pods = caches.pods.clone();
+
+        // A changed Job gets a pass. If the Job was deleted or replaced, its pods get a pass too.
+        let pod_cache = caches.pods.clone();
         queue.watches(&caches.jobs, move |old, new| {
-            let job = new.or(old).map(|job| Task::Job(Key::of(&job.metadata)));
-            let deleted =
-                old.filter(|old| new.is_none_or(|new| new.metadata.uid != old.metadata.uid));
-            let pods = deleted
-                .map_or_else(Vec::new, |job| pods.indexed(&pods::controlled_by(&job.metadata)));
-            let pods = pods.into_iter().map(|pod| Task::Pod(Key::of(&pod.metadata)));
-            job.into_iter().chain(pods).collect::<Vec<_>>()
+            let mut keys = Vec::new();
+            if let Some(job) = new.or(old) {
+                keys.push(JobQueueKey::Job(Key::of(&job.metadata)));
+            }
+            if let Some(old) = old
+                && new.is_none_or(|new| new.metadata.uid != old.metadata.uid)
+            {
+                let owned_pods = pod_cache.by_index_term(&pods::controlled_by_term(&old.metadata));
+                keys.extend(owned_pods.iter().map(|pod| JobQueueKey::Pod(Key::of(&pod.metadata))));
+            }
+            keys
         });
+
+        // A changed pod queues its Job. A pod with the tracking finalizer also gets its own pass.
         queue.watches(&caches.pods, |old, new| {
-            let owner = |pod: &Arc<Pod>| meta::controller_key::<Job>(&pod.metadata).map(Task::Job);
-            let jobs = old.into_iter().chain(new).filter_map(owner);
-            let tracked = new.filter(|pod| meta::has_finalizer(&pod.metadata, TRACKING));
-            let pod = tracked.map(|pod| Task::Pod(Key::of(&pod.metadata)));
-            jobs.chain(pod).collect::<Vec<_>>()
+            let owner_key =
+                |pod: &Arc<Pod>| meta::controller_key::<Job>(&pod.metadata).map(JobQueueKey::Job);
+            let job_keys = old.into_iter().chain(new).filter_map(owner_key);
+            let tracked_pod =
+                new.filter(|pod| meta::has_finalizer(&pod.metadata, TRACKING_FINALIZER));
+            let pod_key = tracked_pod.map(|pod| JobQueueKey::Pod(Key::of(&pod.metadata)));
+            job_keys.chain(pod_key).collect::<Vec<_>>()
         });
-        let jobs = caches.jobs.clone();
+
+        // A pod without a controller queues the Jobs that would adopt it.
+        let job_cache = caches.jobs.clone();
         queue.watches(&caches.pods, move |_, new| {
             let orphan = new.filter(|pod| meta::controller_of(&pod.metadata).is_none());
-            selecting(&jobs, None, orphan, orphans::adopts).into_iter().map(Task::Job)
+            keys_of_selecting_objects(&job_cache, None, orphan, orphans::would_adopt_pod)
+                .into_iter()
+                .map(JobQueueKey::Job)
         });
-        let pods = PodControl::new(context, COMPONENT);
-        let own = Expectations::new();
-        let context = context.clone();
-        let retries = Mutex::default();
-        (Arc::new(Self { context, pods, queue: queue.clone(), own, retries }), queue)
+
+        let controller = Self {
+            context: context.clone(),
+            pods: PodControl::new(context, COMPONENT),
+            queue: queue.clone(),
+            job_expectations: Expectations::new(),
+            back_offs: Mutex::default(),
+        };
+        (Arc::new(controller), queue)
     }
 
     async fn write_status(&self, key: &Key, job: &Job, desired: JobStatus) -> Result<(), Error> {
         let update = Job { status: Some(desired), ..job.clone() };
         let updated = self.context.write_status("job", key, &update).await?;
-        self.own.wrote(key, &updated.metadata);
-        self.record_changes(job, &updated);
+        self.job_expectations.expect_write(key, &updated.metadata);
+        self.record_status_events(job, &updated);
         Ok(())
     }
 
     /// Records events for the changes of the job's status.
-    fn record_changes(&self, job: &Job, updated: &Job) {
+    fn record_status_events(&self, job: &Job, updated: &Job) {
         let record = |severity, reason, message| {
-            self.context.record(COMPONENT, job, severity, reason, message);
+            self.context.record_event(COMPONENT, job, severity, reason, message);
         };
-        let none = JobStatus::default();
-        let before = job.status.as_ref().unwrap_or(&none);
-        let now = updated.status.as_ref().unwrap_or(&none);
-        match (conditions::is_suspended(before), conditions::is_suspended(now)) {
+        let empty_status = JobStatus::default();
+        let old_status = job.status.as_ref().unwrap_or(&empty_status);
+        let new_status = updated.status.as_ref().unwrap_or(&empty_status);
+        match (conditions::is_suspended(old_status), conditions::is_suspended(new_status)) {
             (false, true) => record(Normal, "Suspended", "Job suspended".to_owned()),
             (true, false) => record(Normal, "Resumed", "Job resumed".to_owned()),
             _ => {}
         }
-        let Some(end) = job::end(now).filter(|_| job::end(before).is_none()) else {
+        let Some(end) = job::end(new_status) else { return };
+        let was_already_finished = job::end(old_status).is_some();
+        if was_already_finished {
             return;
-        };
+        }
         if end.type_ == "Complete" {
             let completions = job.spec.as_ref().and_then(|spec| spec.completions);
-            if completions.is_some_and(|completions| now.succeeded > Some(completions)) {
+            if completions.is_some_and(|completions| new_status.succeeded > Some(completions)) {
                 let message = "Too many succeeded pods running after completion count reached";
                 record(Warning, "TooManySucceededPods", message.to_owned());
             }
             return record(Normal, "Completed", "Job completed".to_owned());
         }
-        const REASONS: [&str; 5] = [
+        const FAILURE_REASONS: [&str; 5] = [
             "BackoffLimitExceeded",
             reasons::DEADLINE_EXCEEDED,
             "PodFailurePolicy",
             "MaxFailedIndexesExceeded",
             "FailedIndexes",
         ];
-        let reason = REASONS.into_iter().find(|reason| end.reason.as_deref() == Some(*reason));
+        let reason =
+            FAILURE_REASONS.into_iter().find(|reason| end.reason.as_deref() == Some(*reason));
         record(Warning, reason.unwrap_or("Failed"), end.message.clone().unwrap_or_default());
     }
 
     /// Takes the finalizer off a pod of the job `key`.
-    async fn untrack(&self, key: &Key, pod: &Pod) -> Result<(), Error> {
-        if accounting::is_tracked(pod)
-            && let Some(patched) = self.set_finalizer(pod, false).await?
+    async fn remove_tracking_finalizer(&self, key: &Key, pod: &Pod) -> Result<(), Error> {
+        if accounting::has_tracking_finalizer(pod)
+            && let Some(patched) = self.set_tracking_finalizer(pod, false).await?
         {
-            self.pods.expectations.wrote(key, &patched.metadata);
+            self.pods.expectations.expect_write(key, &patched.metadata);
         }
         Ok(())
     }
 
     /// Adds or removes the finalizer of exactly this state of a pod; `None` when the pod
     /// is gone.
-    async fn set_finalizer(&self, pod: &Pod, is_tracked: bool) -> Result<Option<Pod>, Error> {
+    async fn set_tracking_finalizer(
+        &self,
+        pod: &Pod,
+        is_tracked: bool,
+    ) -> Result<Option<Pod>, Error> {
         let mut finalizers = pod.metadata.finalizers.clone().unwrap_or_default();
-        finalizers.retain(|finalizer| finalizer != TRACKING);
-        finalizers.extend(is_tracked.then(|| TRACKING.to_owned()));
+        finalizers.retain(|finalizer| finalizer != TRACKING_FINALIZER);
+        if is_tracked {
+            finalizers.push(TRACKING_FINALIZER.to_owned());
+        }
         let key = Key::of(&pod.metadata);
         let patch = json!({ "metadata": {
             "uid": pod.metadata.uid,
@@ -184,141 +212,176 @@ impl Jobs {
         ignore_not_found(patched).doing(|| format!("set finalizers of pod {key}"))
     }
 
-    async fn apply(&self, key: &Key, job: &Job, plan: Plan) -> Result<(), Error> {
-        // Surplus pods lose their finalizer first, so that their end is no failure.
-        let released = plan.surplus.iter().chain(&plan.untrack);
-        let released = join_all(released.map(|pod| self.untrack(key, pod))).await;
-        // Each released one must stop, whatever happens to the others: its result would be lost.
-        let mut stopped: Vec<_> = (plan.surplus.into_iter().zip(&released))
-            .filter_map(|(pod, released)| released.is_ok().then_some(pod))
-            .collect();
-        let released = released.into_iter().collect::<Result<(), _>>();
-        let pods = self.pods.of(key, job);
-        // A conflict asks for a new plan. A lasting refusal must not stop the other pods.
-        if released.as_ref().is_err_and(Error::is_expected) {
-            return pods.delete(&stopped).await.and(released);
+    async fn apply_plan(&self, key: &Key, job: &Job, plan: JobPlan) -> Result<(), Error> {
+        // Surplus pods lose their finalizer before they are deleted, so that the Job does not
+        // count them as failed.
+        let pods_to_untrack = plan.surplus.iter().chain(&plan.untrack);
+        let untrack_results =
+            join_all(pods_to_untrack.map(|pod| self.remove_tracking_finalizer(key, pod))).await;
+
+        // The result of a pod without the finalizer would be lost. So every surplus pod that has
+        // lost its finalizer must be deleted, even if the requests for other pods failed.
+        let mut pods_to_delete = Vec::new();
+        for (pod, result) in plan.surplus.into_iter().zip(&untrack_results) {
+            if result.is_ok() {
+                pods_to_delete.push(pod);
+            }
         }
-        stopped.extend(plan.delete);
-        let deleted = pods.delete(&stopped).await;
-        let new: Vec<Pod> = plan.create.iter().filter_map(|new| new_pod(job, key, new)).collect();
-        let created = pods.create(new).await;
-        released.and(deleted).and(created)
+        let untrack_result = untrack_results.into_iter().collect::<Result<(), _>>();
+        let pods = self.pods.for_owner(key, job);
+
+        // After a conflict, the rest of the plan is outdated. Other errors may be permanent, so
+        // they must not block the work on the other pods.
+        if untrack_result.as_ref().is_err_and(Error::is_expected) {
+            pods.delete(&pods_to_delete).await?;
+            return untrack_result;
+        }
+        pods_to_delete.extend(plan.delete);
+        let delete_result = pods.delete(&pods_to_delete).await;
+        let new_pods: Vec<Pod> =
+            plan.create.iter().filter_map(|planned| build_job_pod(job, key, planned)).collect();
+        let create_result = pods.create(new_pods).await;
+        untrack_result.and(delete_result).and(create_result)
     }
 
-    async fn delete_expired(&self, key: &Key, job: &Job) -> Result<(), Error> {
+    async fn delete_expired_job(&self, key: &Key, job: &Job) -> Result<(), Error> {
         let api = self.context.api_in::<Job>(&key.namespace);
-        let params = DeleteParams::foreground().preconditions(meta::unchanged(&job.metadata));
-        ignore_not_found(api.delete(&key.name, &params).await)
-            .map(drop)
-            .doing(|| format!("delete job {key}"))
+        let params =
+            DeleteParams::foreground().preconditions(meta::unchanged_preconditions(&job.metadata));
+        let result = ignore_not_found(api.delete(&key.name, &params).await);
+        result.doing(|| format!("delete job {key}"))?;
+        Ok(())
     }
 
     /// Removes the finalizer of a pod that no job will count.
-    async fn pass_pod(&self, key: &Key) -> Result<Next, Error> {
+    async fn reconcile_tracked_pod(&self, key: &Key) -> Result<Next, Error> {
         let caches = &self.context.caches;
         let Some(pod) = caches.pods.get(key) else { return Ok(Next::OnChange) };
-        let kept = match fate(&pod, &caches.jobs.in_namespace(&key.namespace)) {
-            Fate::Kept => true,
-            Fate::JobGone(job) => self.job_controls(&key.namespace, &job, &pod).await?,
-            Fate::Unwanted => false,
-        };
-        if !kept {
-            self.set_finalizer(&pod, false).await?;
+        let keeps_finalizer =
+            match pod_tracking_state(&pod, &caches.jobs.in_namespace(&key.namespace)) {
+                TrackingState::KeepFinalizer => true,
+                TrackingState::JobMissing(job_name) => {
+                    self.live_job_controls_pod(&key.namespace, &job_name, &pod).await?
+                }
+                TrackingState::Orphaned => false,
+            };
+        if !keeps_finalizer {
+            self.set_tracking_finalizer(&pod, false).await?;
         }
         Ok(Next::OnChange)
     }
 
     /// Whether the job of that name controls the pod, according to the server.
-    async fn job_controls(&self, namespace: &str, job: &str, pod: &Pod) -> Result<bool, Error> {
+    async fn live_job_controls_pod(
+        &self,
+        namespace: &str,
+        job: &str,
+        pod: &Pod,
+    ) -> Result<bool, Error> {
         let api = self.context.api_in::<Job>(namespace);
-        let live =
+        let live_job =
             ignore_not_found(api.get(job).await).doing(|| format!("get job {namespace}/{job}"))?;
-        Ok(live.is_some_and(|job| meta::is_controlled_by(&pod.metadata, meta::uid(&job.metadata))))
+        Ok(live_job
+            .is_some_and(|job| meta::is_controlled_by(&pod.metadata, meta::uid(&job.metadata))))
     }
 
-    async fn pass_job(&self, key: &Key) -> Result<Next, Error> {
+    async fn reconcile_job(&self, key: &Key) -> Result<Next, Error> {
         let caches = &self.context.caches;
-        let own = caches.jobs.revision();
-        let observed = caches.pods.revision();
+        let job_revision = caches.jobs.revision();
+        let pod_revision = caches.pods.revision();
         let Some(job) = caches.jobs.get(key) else {
             self.pods.expectations.forget(key);
-            self.own.forget(key);
-            self.retries.lock().remove(key);
+            self.job_expectations.forget(key);
+            self.back_offs.lock().remove(key);
             return Ok(Next::OnChange);
         };
         let uid = meta::uid(&job.metadata);
-        let candidates = pods::candidates(&caches.pods, &key.namespace, uid);
-        let wait = self.own.wait(key, own, |_| false);
+        let candidates = pods::owned_or_orphaned(&caches.pods, &key.namespace, uid);
+        let wait = self.job_expectations.time_to_wait(key, job_revision, |_| false);
         let wait = wait.or_else(|| {
-            self.pods.expectations.wait(key, observed, |uid| pods::is_staying(&candidates, uid))
+            self.pods.expectations.time_to_wait(key, pod_revision, |uid| {
+                pods::has_non_terminating_pod(&candidates, uid)
+            })
         });
         if let Some(wait) = wait {
             return Ok(Next::After(wait));
         }
         let Some(spec) = &job.spec else { return Ok(Next::OnChange) };
-        let ours = is_ours(spec.managed_by.as_deref());
-        if !ours && meta::is_deleting(&job.metadata) {
+        let is_managed_here = is_managed_by_this_controller(spec.managed_by.as_deref());
+        if !is_managed_here && meta::is_deleting(&job.metadata) {
             return Ok(Next::OnChange);
         }
-        let expires = expires_in(&job, meta::now());
-        if expires.is_some_and(|rest| rest.is_zero()) && !meta::is_deleting(&job.metadata) {
-            if !cronjob::is_recorded(&caches.cron_jobs, &job) {
+        let expires_in = time_until_expiry(&job, meta::now());
+        if expires_in.is_some_and(|remaining| remaining.is_zero())
+            && !meta::is_deleting(&job.metadata)
+        {
+            if !cronjob::is_run_recorded(&caches.cron_jobs, &job) {
                 return Err(Error::Unfinished("its CronJob has not recorded the run yet".into()));
             }
-            self.delete_expired(key, &job).await?;
+            self.delete_expired_job(key, &job).await?;
             return Ok(Next::OnChange);
         }
-        if !ours {
-            return Ok(expires.into());
+        if !is_managed_here {
+            return Ok(expires_in.into());
         }
         let selector = meta::selector(spec.selector.as_ref().unwrap_or(&LabelSelector::default()))?;
         if meta::is_deleting(&job.metadata) {
-            // Its pods are deleted with it and need no count.
-            let held = candidates.iter().filter(|pod| meta::is_controlled_by(&pod.metadata, uid));
-            return join_all(held.map(|pod| self.untrack(key, pod)))
-                .await
-                .into_iter()
-                .collect::<Result<(), _>>()
-                .map(|()| Next::OnChange);
+            // The pods of a terminating Job are deleted too, so they do not need to be counted.
+            let owned_pods =
+                candidates.iter().filter(|pod| meta::is_controlled_by(&pod.metadata, uid));
+            let results =
+                join_all(owned_pods.map(|pod| self.remove_tracking_finalizer(key, pod))).await;
+            results.into_iter().collect::<Result<(), _>>()?;
+            return Ok(Next::OnChange);
         }
         // A finished job adopts nothing: it would delete the pod.
         let mut claim = plan_claim(uid, job::end_of(&job).is_some(), &selector, candidates);
-        for pod in claim.adopt.iter_mut().filter(|pod| !accounting::is_tracked(pod)) {
+        for pod in claim.adopt.iter_mut().filter(|pod| !accounting::has_tracking_finalizer(pod)) {
             // Only pods with the finalizer are counted.
-            if let Some(tracked) = self.set_finalizer(pod, true).await? {
+            if let Some(tracked) = self.set_tracking_finalizer(pod, true).await? {
                 *pod = Arc::new(tracked);
             }
         }
-        let owned = apply_claim(&self.context.client, &*job, claim).await?;
-        let known = self.retries.lock().remove(key).filter(|(of, _)| of == uid);
-        let (_, mut retries) = known.unwrap_or_default();
-        let plan = plan(&job, &owned, &mut retries, meta::now());
-        self.retries.lock().insert(key.clone(), (uid.to_owned(), retries));
+        let owned_pods = apply_claim(&self.context.client, &*job, claim).await?;
+
+        // Plan with the back-off of the previous pass, unless it belongs to an earlier Job with
+        // the same name.
+        let previous = self.back_offs.lock().remove(key);
+        let mut back_off = match previous {
+            Some((previous_uid, back_off)) if previous_uid == uid => back_off,
+            _ => JobBackOff::default(),
+        };
+        let plan = plan_job(&job, &owned_pods, &mut back_off, meta::now());
+        self.back_offs.lock().insert(key.clone(), (uid.to_owned(), back_off));
         if !job.status.as_ref().is_some_and(|status| equal(status, &plan.status)) {
             self.write_status(key, &job, plan.status.clone()).await?;
         }
-        // The deadline holds even if pods are refused, whose back-off may be longer.
-        if let Some(next) = plan.next.into_iter().chain(expires).min() {
-            self.queue.add_after(Task::Job(key.clone()), next);
+
+        // Set the timer before writing pods. If the API server rejects a pod, this pass fails,
+        // and its retry may come later than the Job's deadline.
+        let earliest_timer = [plan.next_pass_in, expires_in].into_iter().flatten().min();
+        if let Some(delay) = earliest_timer {
+            self.queue.add_after(JobQueueKey::Job(key.clone()), delay);
         }
-        self.apply(key, &job, plan).await.map(|()| Next::OnChange)
+        self.apply_plan(key, &job, plan).await?;
+        Ok(Next::OnChange)
     }
 }
 
 impl Controller for Jobs {
-    type Key = Task;
+    type Key = JobQueueKey;
     const NAME: &'static str = "job";
 
-    async fn pass(&self, task: &Task) -> Result<Next, Error> {
-        match task {
-            Task::Job(key) => self.pass_job(key).await,
-            Task::Pod(key) => self.pass_pod(key).await,
+    async fn pass(&self, queue_key: &JobQueueKey) -> Result<Next, Error> {
+        match queue_key {
+            JobQueueKey::Job(key) => self.reconcile_job(key).await,
+            JobQueueKey::Pod(key) => self.reconcile_tracked_pod(key).await,
         }
     }
 }
 
 /// Whether this controller manages the job; `spec.managedBy` may name another.
-fn is_ours(managed_by: Option<&str>) -> bool {
+fn is_managed_by_this_controller(managed_by: Option<&str>) -> bool {
     matches!(managed_by, None | Some("kubernetes.io/job-controller"))
 }
 
@@ -327,36 +390,39 @@ fn is_indexed(spec: &JobSpec) -> bool {
     spec.completion_mode.as_deref() == Some("Indexed")
 }
 
-fn new_pod(job: &Job, key: &Key, new: &NewPod) -> Option<Pod> {
+fn build_job_pod(job: &Job, key: &Key, planned: &PlannedPod) -> Option<Pod> {
     let template: &PodTemplateSpec = &job.spec.as_ref()?.template;
     let mut pod =
         pods::from_template(template, &key.namespace, &key.name, meta::controller_reference(job));
-    pod.metadata.finalizers.get_or_insert_default().push(TRACKING.into());
-    let Some(index) = new.index else { return Some(pod) };
+    pod.metadata.finalizers.get_or_insert_default().push(TRACKING_FINALIZER.into());
+    let Some(index) = planned.index else { return Some(pod) };
     // The server would cut off the index to make room for its five random characters.
     let prefix = meta::derived_name(&key.name, &format!("{index}-"), meta::LONGEST_LABEL - 5);
     pod.metadata.generate_name = Some(prefix);
     let annotations = pod.metadata.annotations.get_or_insert_default();
-    annotations.insert(INDEX.into(), index.to_string());
-    if let Some((failures, ignored)) = new.failures {
-        annotations.insert(INDEX_FAILURES.into(), failures.to_string());
+    annotations.insert(COMPLETION_INDEX_KEY.into(), index.to_string());
+    if let Some((failures, ignored)) = planned.failures {
+        annotations.insert(INDEX_FAILURES_ANNOTATION.into(), failures.to_string());
         if ignored > 0 {
-            annotations.insert(INDEX_IGNORED_FAILURES.into(), ignored.to_string());
+            annotations.insert(INDEX_IGNORED_FAILURES_ANNOTATION.into(), ignored.to_string());
         }
     }
-    pod.metadata.labels.get_or_insert_default().insert(INDEX.into(), index.to_string());
+    pod.metadata
+        .labels
+        .get_or_insert_default()
+        .insert(COMPLETION_INDEX_KEY.into(), index.to_string());
     let pod_spec = pod.spec.get_or_insert_default();
     pod_spec.hostname = Some(format!("{}-{index}", key.name));
-    let label = ObjectFieldSelector {
-        field_path: format!("metadata.labels['{INDEX}']"),
+    let index_label = ObjectFieldSelector {
+        field_path: format!("metadata.labels['{COMPLETION_INDEX_KEY}']"),
         api_version: None,
     };
-    let source = EnvVarSource { field_ref: Some(label), ..EnvVarSource::default() };
+    let source = EnvVarSource { field_ref: Some(index_label), ..EnvVarSource::default() };
     let containers =
         pod_spec.containers.iter_mut().chain(pod_spec.init_containers.iter_mut().flatten());
     for container in containers {
         let variables = container.env.get_or_insert_default();
-        if variables.iter().all(|known| known.name != "JOB_COMPLETION_INDEX") {
+        if variables.iter().all(|variable| variable.name != "JOB_COMPLETION_INDEX") {
             variables.push(EnvVar {
                 name: "JOB_COMPLETION_INDEX".into(),
                 value_from: Some(source.clone()),
@@ -374,27 +440,27 @@ mod tests {
 
     #[tokio::test]
     async fn exactly_the_released_surplus_pods_are_deleted() {
-        let (client, asked) = testing::server([403, 200, 404]);
+        let (client, requests) = testing::fake_server([403, 200, 404]);
         let surplus = ["a", "b"].map(|name| {
             let mut pod = testing::pod(name);
-            pod.metadata.finalizers = Some(vec![TRACKING.into()]);
+            pod.metadata.finalizers = Some(vec![TRACKING_FINALIZER.into()]);
             Arc::new(pod)
         });
-        let plan = Plan { surplus: surplus.into(), ..Plan::default() };
+        let plan = JobPlan { surplus: surplus.into(), ..JobPlan::default() };
         let (jobs, _) = Jobs::new(&testing::context(client));
-        jobs.apply(&Key::new("default", "sum"), &Job::default(), plan).await.unwrap_err();
-        let asked: Vec<_> = asked.lock().iter().map(|one| one.0.clone()).collect();
+        jobs.apply_plan(&Key::new("default", "sum"), &Job::default(), plan).await.unwrap_err();
+        let asked: Vec<_> = requests.lock().iter().map(|request| request.0.clone()).collect();
         assert_eq!(asked[2..], [asked[1].replace("PATCH", "DELETE")]);
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_job_whose_pods_are_refused_gets_a_pass_at_its_deadline() {
-        let context = testing::context(testing::server([200, 403]).0);
+        let context = testing::context(testing::fake_server([200, 403]).0);
         let spec = json!({ "activeDeadlineSeconds": 5, "template": {} });
         let job = json!({ "metadata": testing::meta("sum"), "spec": spec });
         context.caches.jobs.apply(testing::typed(job));
         let (jobs, queue) = Jobs::new(&context);
-        let task = Task::Job(Key::new("default", "sum"));
+        let task = JobQueueKey::Job(Key::new("default", "sum"));
         jobs.pass(&task).await.unwrap_err();
         assert_eq!(tokio::time::timeout(meta::seconds(6), queue.next()).await, Ok(task));
     }

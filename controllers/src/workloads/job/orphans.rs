@@ -11,44 +11,48 @@ use std::sync::Arc;
 use k8s_openapi::api::batch::v1::Job;
 use k8s_openapi::api::core::v1::Pod;
 
-use super::TRACKING;
+use super::TRACKING_FINALIZER;
 use crate::framework::meta;
 
 /// Whether a job will count a tracked pod.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Fate {
+pub(super) enum TrackingState {
     /// Its job counts or adopts it, or the pod is not tracked by this controller.
-    Kept,
+    KeepFinalizer,
     /// The job of this name is gone, or another job has taken its name.
-    JobGone(String),
+    JobMissing(String),
     /// It has no controller, and no job selects it.
-    Unwanted,
+    Orphaned,
 }
 
 /// Judges a pod by the jobs of its namespace.
-pub(super) fn fate(pod: &Pod, jobs: &[Arc<Job>]) -> Fate {
-    if !meta::has_finalizer(&pod.metadata, TRACKING) {
-        return Fate::Kept;
+pub(super) fn pod_tracking_state(pod: &Pod, jobs: &[Arc<Job>]) -> TrackingState {
+    if !meta::has_finalizer(&pod.metadata, TRACKING_FINALIZER) {
+        return TrackingState::KeepFinalizer;
     }
     match meta::controller_of(&pod.metadata) {
         Some(owner) if owner.kind != "Job" || !owner.api_version.starts_with("batch/") => {
-            Fate::Kept
+            TrackingState::KeepFinalizer
         }
-        Some(owner) if jobs.iter().any(|job| meta::uid(&job.metadata) == owner.uid) => Fate::Kept,
-        Some(owner) => Fate::JobGone(owner.name.clone()),
-        None if jobs.iter().any(|job| adopts(job, pod)) => Fate::Kept,
-        None => Fate::Unwanted,
+        Some(owner) if jobs.iter().any(|job| meta::uid(&job.metadata) == owner.uid) => {
+            TrackingState::KeepFinalizer
+        }
+        Some(owner) => TrackingState::JobMissing(owner.name.clone()),
+        None if jobs.iter().any(|job| would_adopt_pod(job, pod)) => TrackingState::KeepFinalizer,
+        None => TrackingState::Orphaned,
     }
 }
 
 /// Whether this job would adopt the pod.
-pub(super) fn adopts(job: &Job, pod: &Pod) -> bool {
+pub(super) fn would_adopt_pod(job: &Job, pod: &Pod) -> bool {
     let selector = job.spec.as_ref().and_then(|spec| spec.selector.as_ref());
     // An unreadable selector selects nothing, in the job's pass too.
     let Some(Ok(selector)) = selector.map(meta::selector) else { return false };
     !meta::is_deleting(&job.metadata)
         && skiff_api::job::end_of(job).is_none()
-        && super::is_ours(job.spec.as_ref().and_then(|spec| spec.managed_by.as_deref()))
+        && super::is_managed_by_this_controller(
+            job.spec.as_ref().and_then(|spec| spec.managed_by.as_deref()),
+        )
         && !meta::is_deleting(&pod.metadata)
         && meta::selects(&selector, &pod.metadata)
 }
@@ -61,7 +65,7 @@ mod tests {
     use super::*;
     use crate::testing;
 
-    fn job(name: &str, app: &str, deleting: bool) -> Arc<Job> {
+    fn job_selecting_app(name: &str, app: &str, deleting: bool) -> Arc<Job> {
         let mut metadata = testing::meta(name);
         metadata.deletion_timestamp = deleting.then(|| meta::time(meta::now()));
         let selector = LabelSelector {
@@ -72,9 +76,9 @@ mod tests {
         Arc::new(Job { metadata, spec: Some(spec), ..Job::default() })
     }
 
-    fn pod(owner: Option<(&str, &str)>) -> Pod {
+    fn tracked_pod(owner: Option<(&str, &str)>) -> Pod {
         let mut pod = testing::pod("sum-1");
-        pod.metadata.finalizers = Some(vec![TRACKING.into()]);
+        pod.metadata.finalizers = Some(vec![TRACKING_FINALIZER.into()]);
         pod.metadata.owner_references = owner.map(|(api_version, uid)| {
             let mut owners = testing::controlled_by("Job", uid);
             owners[0].api_version = api_version.into();
@@ -86,24 +90,59 @@ mod tests {
     #[test]
     fn a_pod_keeps_its_finalizer_while_a_job_counts_or_adopts_it() {
         let untracked = testing::pod("sum-1");
-        let mut deleting = pod(None);
+        let mut deleting = tracked_pod(None);
         deleting.metadata.deletion_timestamp = Some(meta::time(meta::now()));
-        let owned = || pod(Some(("batch/v1", "uid-sum")));
-        let gone = || Fate::JobGone("sum".into());
+        let owned = || tracked_pod(Some(("batch/v1", "uid-sum")));
+        let gone = || TrackingState::JobMissing("sum".into());
         let cases = [
-            ("untracked", untracked, vec![], Fate::Kept),
-            ("its job lives", owned(), vec![job("sum", "web", false)], Fate::Kept),
-            ("its job counts to the end", owned(), vec![job("sum", "web", true)], Fate::Kept),
-            ("its job is gone", owned(), vec![job("other", "web", false)], gone()),
-            ("somebody else's kind", pod(Some(("x.io/v1", "uid-sum"))), vec![], Fate::Kept),
-            ("to be adopted", pod(None), vec![job("sum", "web", false)], Fate::Kept),
-            ("the adopter is deleting", pod(None), vec![job("sum", "web", true)], Fate::Unwanted),
-            ("another's labels", pod(None), vec![job("sum", "db", false)], Fate::Unwanted),
-            ("deleting itself", deleting, vec![job("sum", "web", false)], Fate::Unwanted),
-            ("left alone", pod(None), vec![], Fate::Unwanted),
+            ("untracked", untracked, vec![], TrackingState::KeepFinalizer),
+            (
+                "its job lives",
+                owned(),
+                vec![job_selecting_app("sum", "web", false)],
+                TrackingState::KeepFinalizer,
+            ),
+            (
+                "its job counts to the end",
+                owned(),
+                vec![job_selecting_app("sum", "web", true)],
+                TrackingState::KeepFinalizer,
+            ),
+            ("its job is gone", owned(), vec![job_selecting_app("other", "web", false)], gone()),
+            (
+                "somebody else's kind",
+                tracked_pod(Some(("x.io/v1", "uid-sum"))),
+                vec![],
+                TrackingState::KeepFinalizer,
+            ),
+            (
+                "to be adopted",
+                tracked_pod(None),
+                vec![job_selecting_app("sum", "web", false)],
+                TrackingState::KeepFinalizer,
+            ),
+            (
+                "the adopter is deleting",
+                tracked_pod(None),
+                vec![job_selecting_app("sum", "web", true)],
+                TrackingState::Orphaned,
+            ),
+            (
+                "another's labels",
+                tracked_pod(None),
+                vec![job_selecting_app("sum", "db", false)],
+                TrackingState::Orphaned,
+            ),
+            (
+                "deleting itself",
+                deleting,
+                vec![job_selecting_app("sum", "web", false)],
+                TrackingState::Orphaned,
+            ),
+            ("left alone", tracked_pod(None), vec![], TrackingState::Orphaned),
         ];
         for (name, pod, jobs, expected) in cases {
-            assert_eq!(fate(&pod, &jobs), expected, "{name}");
+            assert_eq!(pod_tracking_state(&pod, &jobs), expected, "{name}");
         }
     }
 }

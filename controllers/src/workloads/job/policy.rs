@@ -12,54 +12,58 @@ use crate::framework::pods;
 
 /// Consequence of a pod's failure for its job.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Failure {
+pub(super) enum FailureAction {
     /// It counts towards the limits.
-    Counts,
+    Count,
     /// It does not count; the pod is replaced.
-    Ignored,
+    Ignore,
     /// The pod's index is not retried.
-    EndsIndex,
+    FailIndex,
     /// The job fails, for this reason.
-    EndsJob(String),
+    FailJob(String),
 }
 
 /// Whether a pod is replaced only once it has failed, not while it is being deleted.
-pub(super) fn replaces_only_failed(spec: &JobSpec) -> bool {
+pub(super) fn replaces_only_failed_pods(spec: &JobSpec) -> bool {
     spec.pod_replacement_policy.as_deref() == Some("Failed") || spec.pod_failure_policy.is_some()
 }
 
 /// Whether the pod failed. Unless the job replaces only failed pods, a pod being
 /// deleted counts as failed: its node may be gone and never report it.
-pub(super) fn has_failed(spec: &JobSpec, pod: &Pod) -> bool {
-    let phase = pods::phase(pod);
-    phase == "Failed"
-        || (!replaces_only_failed(spec) && meta::is_deleting(&pod.metadata) && phase != "Succeeded")
+pub(super) fn has_pod_failed(spec: &JobSpec, pod: &Pod) -> bool {
+    match pods::phase(pod) {
+        "Failed" => true,
+        "Succeeded" => false,
+        _ => !replaces_only_failed_pods(spec) && meta::is_deleting(&pod.metadata),
+    }
 }
 
 /// Judges a failed pod by the first rule that it matches.
-pub(super) fn judge(spec: &JobSpec, pod: &Pod) -> Failure {
+pub(super) fn failure_action_for_pod(spec: &JobSpec, pod: &Pod) -> FailureAction {
     let rules = spec.pod_failure_policy.iter().flat_map(|policy| &policy.rules).enumerate();
-    for (nth, rule) in rules {
-        let Some(why) = matches(rule, pod) else { continue };
+    for (rule_index, rule) in rules {
+        let Some(description) = describe_rule_match(rule, pod) else { continue };
         return match rule.action.as_str() {
-            "Ignore" => Failure::Ignored,
-            "FailIndex" => Failure::EndsIndex,
-            "FailJob" => Failure::EndsJob(format!("{why} matching FailJob rule at index {nth}")),
-            _ => Failure::Counts,
+            "Ignore" => FailureAction::Ignore,
+            "FailIndex" => FailureAction::FailIndex,
+            "FailJob" => FailureAction::FailJob(format!(
+                "{description} matching FailJob rule at index {rule_index}"
+            )),
+            _ => FailureAction::Count,
         };
     }
-    Failure::Counts
+    FailureAction::Count
 }
 
 /// The match of the pod with the rule, in the words of the condition.
-fn matches(rule: &PodFailurePolicyRule, pod: &Pod) -> Option<String> {
+fn describe_rule_match(rule: &PodFailurePolicyRule, pod: &Pod) -> Option<String> {
     let namespace = meta::namespace(&pod.metadata);
     let name = meta::name(&pod.metadata);
     let status = pod.status.as_ref()?;
     if let Some(codes) = &rule.on_exit_codes {
         let containers = status.container_statuses.iter().chain(&status.init_container_statuses);
         let (container, code) =
-            containers.flatten().find_map(|container| exit_code(codes, container))?;
+            containers.flatten().find_map(|container| matching_exit_code(codes, container))?;
         return Some(format!(
             "Container {container} for pod {namespace}/{name} failed with exit code {code}"
         ));
@@ -75,38 +79,45 @@ fn matches(rule: &PodFailurePolicyRule, pod: &Pod) -> Option<String> {
 }
 
 /// The container's name and exit code, if it failed with a code of the rule.
-fn exit_code<'a>(
+fn matching_exit_code<'a>(
     codes: &PodFailurePolicyOnExitCodesRequirement,
     container: &'a ContainerStatus,
 ) -> Option<(&'a str, i32)> {
     let code = container.state.as_ref()?.terminated.as_ref()?.exit_code;
-    let named = codes.container_name.as_ref().is_none_or(|name| *name == container.name);
-    let meant = match codes.operator.as_str() {
+    let matches_container =
+        codes.container_name.as_ref().is_none_or(|name| *name == container.name);
+    let matches_code = match codes.operator.as_str() {
         "In" => codes.values.contains(&code),
         "NotIn" => !codes.values.contains(&code),
         _ => false,
     };
-    (named && meant && code != 0).then_some((container.name.as_str(), code))
+    (matches_container && matches_code && code != 0).then_some((container.name.as_str(), code))
 }
 
 /// The rule that the succeeded indexes satisfy, in the words of the condition.
-pub(super) fn is_enough(
+pub(super) fn success_policy_match_message(
     policy: Option<&SuccessPolicy>,
     completions: i32,
     succeeded: &Indexes,
 ) -> Option<String> {
     let rules = policy.into_iter().flat_map(|policy| &policy.rules);
-    let met = rules.enumerate().find(|(_, rule)| match &rule.succeeded_indexes {
-        Some(wanted) => {
-            let wanted = Indexes::parse(wanted, completions);
-            let done = wanted.count_shared(succeeded);
-            done > 0
-                && (done == wanted.count()
-                    || rule.succeeded_count.is_some_and(|count| done >= count))
+    for (rule_index, rule) in rules.enumerate() {
+        let is_satisfied = match &rule.succeeded_indexes {
+            Some(text) => {
+                let listed = Indexes::parse(text, completions);
+                let listed_successes = listed.count_shared(succeeded);
+                let have_all_succeeded = listed_successes == listed.count();
+                let have_enough_succeeded =
+                    rule.succeeded_count.is_some_and(|count| listed_successes >= count);
+                listed_successes > 0 && (have_all_succeeded || have_enough_succeeded)
+            }
+            None => rule.succeeded_count.is_some_and(|count| succeeded.count() >= count.max(1)),
+        };
+        if is_satisfied {
+            return Some(format!("Matched rules at index {rule_index}"));
         }
-        None => rule.succeeded_count.is_some_and(|count| succeeded.count() >= count.max(1)),
-    });
-    met.map(|(nth, _)| format!("Matched rules at index {nth}"))
+    }
+    None
 }
 
 #[cfg(test)]
@@ -116,12 +127,12 @@ mod tests {
     use super::*;
     use crate::testing::typed;
 
-    fn spec(rules: Value) -> JobSpec {
+    fn spec_with_failure_rules(rules: Value) -> JobSpec {
         typed(json!({ "podFailurePolicy": { "rules": rules },
             "template": {} }))
     }
 
-    fn failed(code: i32, condition: &str) -> Pod {
+    fn failed_pod(code: i32, condition: &str) -> Pod {
         typed(json!({
             "metadata": { "namespace": "a", "name": "sum-x" },
             "status": {
@@ -139,40 +150,44 @@ mod tests {
 
     #[test]
     fn the_first_rule_that_matches_decides() {
-        let codes = |action: &str, operator: &str, values: Value| json!({ "action": action, "onExitCodes": { "operator": operator, "values": values } });
+        let exit_code_rule = |action: &str, operator: &str, values: Value| json!({ "action": action, "onExitCodes": { "operator": operator, "values": values } });
         let disrupted = json!({ "action": "Ignore",
             "onPodConditions": [{ "type": "DisruptionTarget", "status": "True" }] });
-        let rules = spec(json!([
+        let rules = spec_with_failure_rules(json!([
             disrupted,
-            codes("FailJob", "In", json!([42])),
-            codes("FailIndex", "In", json!([43])),
-            codes("Count", "In", json!([1])),
-            codes("FailJob", "NotIn", json!([1, 2])),
+            exit_code_rule("FailJob", "In", json!([42])),
+            exit_code_rule("FailIndex", "In", json!([43])),
+            exit_code_rule("Count", "In", json!([1])),
+            exit_code_rule("FailJob", "NotIn", json!([1, 2])),
         ]));
         let ends_job = |code, nth| {
-            Failure::EndsJob(format!(
+            FailureAction::FailJob(format!(
                 "Container main for pod a/sum-x failed with exit code {code} matching FailJob rule at index {nth}"
             ))
         };
         let cases = [
-            ("evicted", failed(42, "DisruptionTarget"), Failure::Ignored),
-            ("the code that ends all", failed(42, "Ready"), ends_job(42, 1)),
-            ("the code that ends one", failed(43, "Ready"), Failure::EndsIndex),
-            ("a counted code", failed(1, "Ready"), Failure::Counts),
-            ("in no rule", failed(2, "Ready"), Failure::Counts),
-            ("none of the others", failed(7, "Ready"), ends_job(7, 4)),
+            ("evicted", failed_pod(42, "DisruptionTarget"), FailureAction::Ignore),
+            ("the code that ends all", failed_pod(42, "Ready"), ends_job(42, 1)),
+            ("the code that ends one", failed_pod(43, "Ready"), FailureAction::FailIndex),
+            ("a counted code", failed_pod(1, "Ready"), FailureAction::Count),
+            ("in no rule", failed_pod(2, "Ready"), FailureAction::Count),
+            ("none of the others", failed_pod(7, "Ready"), ends_job(7, 4)),
         ];
         for (name, pod, expected) in cases {
-            assert_eq!(judge(&rules, &pod), expected, "{name}");
+            assert_eq!(failure_action_for_pod(&rules, &pod), expected, "{name}");
         }
-        assert_eq!(judge(&JobSpec::default(), &failed(42, "Ready")), Failure::Counts);
+        assert_eq!(
+            failure_action_for_pod(&JobSpec::default(), &failed_pod(42, "Ready")),
+            FailureAction::Count
+        );
     }
 
     #[test]
     fn a_success_rule_matches_indexes_and_their_number() {
-        let met = |rule: Value, succeeded: &str| {
+        let is_satisfied = |rule: Value, succeeded: &str| {
             let policy: SuccessPolicy = typed(json!({ "rules": [rule] }));
-            is_enough(Some(&policy), 10, &Indexes::parse(succeeded, 10)).is_some()
+            success_policy_match_message(Some(&policy), 10, &Indexes::parse(succeeded, 10))
+                .is_some()
         };
         let cases = [
             ("the leader", json!({ "succeededIndexes": "0" }), "0,5", true),
@@ -194,7 +209,7 @@ mod tests {
             ("beyond the job", json!({ "succeededIndexes": "20" }), "0-9", false),
         ];
         for (name, rule, succeeded, expected) in cases {
-            assert_eq!(met(rule, succeeded), expected, "{name}");
+            assert_eq!(is_satisfied(rule, succeeded), expected, "{name}");
         }
     }
 }

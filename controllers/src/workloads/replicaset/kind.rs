@@ -48,14 +48,14 @@ pub(crate) trait Replicated:
     fn selector(&self) -> Result<Selector, Error>;
     fn template(&self) -> Option<&PodTemplateSpec>;
     /// The status last reported.
-    fn status(&self) -> Counts;
+    fn status(&self) -> ReplicaStatus;
     /// The object with another status.
-    fn with_status(&self, counts: &Counts) -> Self;
+    fn with_status(&self, counts: &ReplicaStatus) -> Self;
 }
 
 /// The status of a replicated kind.
 #[derive(Debug, Clone, PartialEq, Default)]
-pub(crate) struct Counts {
+pub(crate) struct ReplicaStatus {
     /// Live pods.
     pub(crate) replicas: i32,
     /// Live pods that carry all labels of the template.
@@ -68,12 +68,12 @@ pub(crate) struct Counts {
     /// The generation these counts are about.
     pub(crate) observed_generation: i64,
     /// The failure to create or delete pods, if there is one.
-    pub(crate) failure: Option<Failure>,
+    pub(crate) failure: Option<ReplicaFailure>,
 }
 
 /// A failure to make or delete pods.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) struct Failure {
+pub(crate) struct ReplicaFailure {
     /// `FailedCreate` or `FailedDelete`.
     pub(crate) reason: String,
     /// The server's message.
@@ -115,41 +115,50 @@ macro_rules! replicated {
                 self.spec.as_ref()?.template.as_ref()
             }
 
-            fn status(&self) -> Counts {
-                let Some(status) = &self.status else { return Counts::default() };
-                let failure = conditions::find(status.conditions.iter().flatten(), REPLICA_FAILURE);
-                Counts {
+            fn status(&self) -> ReplicaStatus {
+                let Some(status) = &self.status else { return ReplicaStatus::default() };
+
+                let all_conditions = status.conditions.iter().flatten();
+                let failure = conditions::find(all_conditions, REPLICA_FAILURE).map(|condition| {
+                    let last_transition = condition.last_transition_time.as_ref();
+                    ReplicaFailure {
+                        reason: condition.reason.clone().unwrap_or_default(),
+                        message: condition.message.clone().unwrap_or_default(),
+                        since: last_transition.map_or(Timestamp::UNIX_EPOCH, |time| time.0),
+                    }
+                });
+
+                ReplicaStatus {
                     replicas: status.replicas,
                     fully_labeled: status.fully_labeled_replicas.unwrap_or(0),
                     ready: status.ready_replicas.unwrap_or(0),
                     available: status.available_replicas.unwrap_or(0),
                     terminating: 0 $(+ status.$terminating.unwrap_or(0))?,
                     observed_generation: status.observed_generation.unwrap_or(0),
-                    failure: failure.map(|condition| Failure {
-                        reason: condition.reason.clone().unwrap_or_default(),
-                        message: condition.message.clone().unwrap_or_default(),
-                        since: (condition.last_transition_time.as_ref())
-                            .map_or(Timestamp::UNIX_EPOCH, |time| time.0),
-                    }),
+                    failure,
                 }
             }
 
-            fn with_status(&self, counts: &Counts) -> Self {
-                let old = self.status.as_ref().and_then(|status| status.conditions.clone());
-                let mut conditions = old.unwrap_or_default();
+            fn with_status(&self, counts: &ReplicaStatus) -> Self {
+                // Replace the `ReplicaFailure` condition, and keep all other conditions.
+                let existing = self.status.as_ref().and_then(|status| status.conditions.clone());
+                let mut conditions = existing.unwrap_or_default();
                 conditions::remove(&mut conditions, REPLICA_FAILURE);
-                conditions.extend(counts.failure.as_ref().map(|failure| $condition {
-                    type_: REPLICA_FAILURE.into(),
-                    status: "True".into(),
-                    reason: Some(failure.reason.clone()),
-                    message: Some(failure.message.clone()),
-                    last_transition_time: Some(meta::time(failure.since)),
-                }));
+                if let Some(failure) = &counts.failure {
+                    conditions.push($condition {
+                        type_: REPLICA_FAILURE.into(),
+                        status: "True".into(),
+                        reason: Some(failure.reason.clone()),
+                        message: Some(failure.message.clone()),
+                        last_transition_time: Some(meta::time(failure.since)),
+                    });
+                }
+
                 let status = $status {
                     replicas: counts.replicas,
-                    fully_labeled_replicas: nonzero(counts.fully_labeled),
-                    ready_replicas: nonzero(counts.ready),
-                    available_replicas: nonzero(counts.available),
+                    fully_labeled_replicas: none_if_zero(counts.fully_labeled),
+                    ready_replicas: none_if_zero(counts.ready),
+                    available_replicas: none_if_zero(counts.available),
                     $($terminating: Some(counts.terminating),)?
                     observed_generation: Some(counts.observed_generation),
                     conditions: (!conditions.is_empty()).then_some(conditions),
@@ -178,6 +187,6 @@ replicated! {
 }
 
 /// Zero counts are left out, as upstream leaves them out.
-fn nonzero(count: i32) -> Option<i32> {
+fn none_if_zero(count: i32) -> Option<i32> {
     (count != 0).then_some(count)
 }

@@ -22,8 +22,8 @@ use k8s_openapi::api::core::v1::Pod;
 use skiff_api::reasons;
 
 pub(crate) use self::kind::Replicated;
-use self::kind::{Counts, Failure};
-use self::rank::plan_victims;
+use self::kind::{ReplicaFailure, ReplicaStatus};
+use self::rank::choose_pods_to_delete;
 use crate::framework::cache::Cache;
 use crate::framework::context::Context;
 use crate::framework::error::Error;
@@ -33,226 +33,317 @@ use crate::framework::pods::{self, Availability};
 use crate::framework::queue::Queue;
 use crate::framework::runner::{Controller, Next};
 use crate::workloads::claim::{apply_claim, plan_claim};
-use crate::workloads::pod_control::{BURST, PodControl};
+use crate::workloads::pod_control::{MAX_PODS_PER_PASS, PodControl};
 
-/// The controller of one replicated kind.
-pub(crate) struct ReplicaSets<O> {
+/// The controller that creates and deletes the pods of each ReplicaSet. The type `O` is either
+/// `ReplicaSet` or its predecessor `ReplicationController`.
+pub(crate) struct ReplicaSetController<O> {
     context: Context,
-    sets: Cache<O>,
-    pods: PodControl,
-    /// Writes to the sets themselves.
-    own: Expectations<Key>,
+    /// The cache of the objects that this controller manages.
+    replica_sets: Cache<O>,
+    /// Creates and deletes pods, and tracks the writes that the pod cache does not show yet.
+    pod_control: PodControl,
+    /// The controller's writes to the status of ReplicaSets that the cache does not show yet.
+    status_expectations: Expectations<Key>,
 }
 
-impl<O: Replicated> ReplicaSets<O> {
-    /// The controller and the queue that the caches feed.
-    pub(crate) fn new(context: &Context, sets: &Cache<O>) -> (Arc<Self>, Queue<Key>) {
-        let queue = Queue::new();
-        queue.reconciles(sets);
-        queue.owns::<O>(&context.caches.pods);
-        queue.adopts(&context.caches.pods, sets, selects);
-        let pods = PodControl::new(context, O::COMPONENT);
-        let sets = sets.clone();
-        let own = Expectations::new();
-        (Arc::new(Self { context: context.clone(), sets, pods, own }), queue)
-    }
-
-    async fn apply(&self, key: &Key, set: &O, plan: PodPlan) -> Result<(), Failed> {
-        let pods = self.pods.of(key, set);
-        match plan {
-            PodPlan::Settled => Ok(()),
-            PodPlan::Create(count) => {
-                let Some(template) = set.template() else { return Ok(()) };
-                let owner = meta::controller_reference(set);
-                let pod = pods::from_template(template, &key.namespace, &key.name, owner);
-                pods.create(iter::repeat_n(&pod, count))
-                    .await
-                    .map_err(|error| Failed { reason: reasons::FAILED_CREATE, error })
-            }
-            PodPlan::Delete(victims) => pods
-                .delete(&victims)
-                .await
-                .map_err(|error| Failed { reason: "FailedDelete", error }),
-        }
-    }
-
-    /// Writes the status if it differs. Returns the time until it changes without an event.
-    async fn report(
-        &self,
-        key: &Key,
-        set: &O,
-        pods: &[Arc<Pod>],
-        failed: Option<&Failed>,
-        now: Timestamp,
-    ) -> Result<Option<Duration>, Error> {
-        let failure = failed.map(|failed| Failure {
-            reason: failed.reason.to_owned(),
-            message: failed.error.cause(),
-            since: now,
-        });
-        let (desired, next) = plan_status(set, pods, failure, now);
-        if desired != set.status() {
-            let update = set.with_status(&desired);
-            let updated = self.context.write_status(&O::kind(&()), key, &update).await?;
-            // Pods change faster than this write comes back. A pass before that
-            // would only run into a conflict.
-            self.own.wrote(key, updated.meta());
-        }
-        Ok(next)
-    }
-
-    /// The pods of all sets under the same Deployment as this one.
-    fn related(&self, set: &O, own: &[Arc<Pod>]) -> Vec<Arc<Pod>> {
-        let Some(parent) = meta::controller_of(set.meta()) else { return own.to_vec() };
-        let siblings = self.sets.in_namespace(meta::namespace(set.meta()));
-        let siblings =
-            siblings.iter().filter(|sibling| meta::is_controlled_by(sibling.meta(), &parent.uid));
-        siblings
-            .flat_map(|sibling| {
-                self.context.caches.pods.indexed(&pods::controlled_by(sibling.meta()))
-            })
-            .collect()
-    }
-}
-
-impl<O: Replicated> Controller for ReplicaSets<O> {
+impl<O: Replicated> Controller for ReplicaSetController<O> {
     type Key = Key;
     const NAME: &'static str = O::CONTROLLER;
 
     async fn pass(&self, key: &Key) -> Result<Next, Error> {
-        // Observe: the set and its pods, once the caches show the writes of the last pass.
-        // Revisions are read before objects: those may be newer, never older.
-        let own = self.sets.revision();
-        let observed = self.context.caches.pods.revision();
-        let Some(set) = self.sets.get(key) else {
-            self.pods.forget(key);
-            self.own.forget(key);
+        // Observe the ReplicaSet. Read the revisions of the caches first, so that all objects that
+        // are read afterwards are at least as new as these revisions.
+        let pod_cache = &self.context.caches.pods;
+        let replica_set_cache_revision = self.replica_sets.revision();
+        let pod_cache_revision = pod_cache.revision();
+        let Some(replica_set) = self.replica_sets.get(key) else {
+            // The ReplicaSet was deleted. The garbage collector takes care of its pods.
+            self.pod_control.forget(key);
+            self.status_expectations.forget(key);
             return Ok(Next::OnChange);
         };
-        if let Some(wait) = self.own.wait(key, own, |_| false) {
-            return Ok(Next::After(wait));
-        }
-        let uid = meta::uid(set.meta());
-        let mut candidates = pods::candidates(&self.context.caches.pods, &key.namespace, uid);
-        let is_staying = |uid: &str| pods::is_staying(&candidates, uid);
-        if let Some(wait) = self.pods.expectations.wait(key, observed, is_staying) {
-            return Ok(Next::After(wait));
+
+        // Wait until the cache shows the status that the last pass wrote. This controller never
+        // deletes a ReplicaSet, so there is no deletion to wait for.
+        let awaits_deletion = |_uid: &str| false;
+        if let Some(delay) =
+            self.status_expectations.time_to_wait(key, replica_set_cache_revision, awaits_deletion)
+        {
+            return Ok(Next::After(delay));
         }
 
-        // Claim: adopt orphans that match the selector, and release pods that no longer do.
-        // Ended pods do not count; they are kept for their logs.
+        // Observe the ReplicaSet's pods and the orphans in its namespace. Wait until the cache
+        // shows the creations and deletions of the last pass, so that they are not repeated.
+        let uid = meta::uid(replica_set.meta());
+        let mut candidates = pods::owned_or_orphaned(pod_cache, &key.namespace, uid);
+        let is_not_deleted = |pod_uid: &str| pods::has_non_terminating_pod(&candidates, pod_uid);
+        if let Some(delay) =
+            self.pod_control.expectations.time_to_wait(key, pod_cache_revision, is_not_deleted)
+        {
+            return Ok(Next::After(delay));
+        }
+
+        // Ignore the pods that have succeeded or failed. They are kept only for their logs.
         candidates.retain(|pod| !pods::is_terminal(pod));
-        let deleting = meta::is_deleting(set.meta());
-        let claim = plan_claim(uid, deleting, &set.selector()?, candidates);
-        let owned = apply_claim(&self.context.client, &*set, claim).await?;
 
-        // Plan and apply: create the missing pods, or delete the surplus.
+        // Claim the pods: adopt the orphans that match the selector, and release the pods that no
+        // longer match.
+        let is_terminating = meta::is_deleting(replica_set.meta());
+        let claim = plan_claim(uid, is_terminating, &replica_set.selector()?, candidates);
+        let owned = apply_claim(&self.context.client, &*replica_set, claim).await?;
+
+        // Plan which pods to create or delete. A terminating ReplicaSet does neither.
         let now = meta::now();
-        let plan = if deleting {
-            PodPlan::Settled
+        let desired = replica_set.replicas();
+        let plan = if is_terminating {
+            PodPlan::NoChange
         } else {
-            plan_pods(set.replicas(), &owned, |active| self.related(&set, active), now)
+            plan_pods(desired, &owned, |active| self.find_related_pods(&replica_set, active), now)
         };
-        // Pods that never start are replaced after a back-off.
-        let creates = matches!(plan, PodPlan::Create(_));
-        let rest = self.pods.back_off(key, &*set, set.replicas(), &owned, creates);
-        let failed = if rest.is_none() { self.apply(key, &set, plan).await.err() } else { None };
 
-        // Report: the counts, and a failure as a condition.
-        let next = self.report(key, &set, &owned, failed.as_ref(), now).await?;
-        failed.map_or(Ok(next.into_iter().chain(rest).min().into()), |failed| Err(failed.error))
+        // Apply the plan. But if the last new pods never ran, create more only after a back-off.
+        let creates_pods = matches!(plan, PodPlan::Create(_));
+        let back_off =
+            self.pod_control.remaining_back_off(key, &*replica_set, desired, &owned, creates_pods);
+        let failure = match back_off {
+            None => self.apply_pod_plan(key, &replica_set, plan).await.err(),
+            Some(_) => None,
+        };
+
+        // Report the counts of pods in the status. A failure is reported too, as a condition.
+        let recheck_after =
+            self.report_status(key, &replica_set, &owned, failure.as_ref(), now).await?;
+        if let Some(failure) = failure {
+            return Err(failure.error);
+        }
+
+        // Run again when a pod becomes available or the back-off is over, whichever comes first.
+        let next_pass = [recheck_after, back_off].into_iter().flatten().min();
+        Ok(next_pass.into())
     }
 }
 
-fn selects<O: Replicated>(set: &O, pod: &Pod) -> bool {
-    set.selector().is_ok_and(|selector| meta::selects(&selector, &pod.metadata))
+impl<O: Replicated> ReplicaSetController<O> {
+    /// Creates the controller and its work queue. Changes in the caches add ReplicaSets to the
+    /// queue.
+    pub(crate) fn new(context: &Context, replica_sets: &Cache<O>) -> (Arc<Self>, Queue<Key>) {
+        // A ReplicaSet needs a pass when it changes, when one of its pods changes, and when it
+        // could adopt a pod.
+        let queue = Queue::new();
+        queue.reconciles(replica_sets);
+        queue.owns::<O>(&context.caches.pods);
+        queue.adopts(&context.caches.pods, replica_sets, selects_pod);
+
+        let controller = Self {
+            context: context.clone(),
+            replica_sets: replica_sets.clone(),
+            pod_control: PodControl::new(context, O::COMPONENT),
+            status_expectations: Expectations::new(),
+        };
+        (Arc::new(controller), queue)
+    }
+
+    /// Returns the pods of all ReplicaSets that belong to the same Deployment as `replica_set`. If
+    /// the ReplicaSet has no owner, only its `active_pods` are returned.
+    fn find_related_pods(&self, replica_set: &O, active_pods: &[Arc<Pod>]) -> Vec<Arc<Pod>> {
+        let Some(deployment) = meta::controller_of(replica_set.meta()) else {
+            return active_pods.to_vec();
+        };
+
+        let pod_cache = &self.context.caches.pods;
+        let mut related = Vec::new();
+        for candidate in self.replica_sets.in_namespace(meta::namespace(replica_set.meta())) {
+            if meta::is_controlled_by(candidate.meta(), &deployment.uid) {
+                let index_term = pods::controlled_by_term(candidate.meta());
+                related.extend(pod_cache.by_index_term(&index_term));
+            }
+        }
+        related
+    }
+
+    /// Sends the requests that create or delete the pods in `plan`.
+    async fn apply_pod_plan(
+        &self,
+        key: &Key,
+        replica_set: &O,
+        plan: PodPlan,
+    ) -> Result<(), PodWriteError> {
+        let owned_pods = self.pod_control.for_owner(key, replica_set);
+        match plan {
+            PodPlan::NoChange => Ok(()),
+            PodPlan::Create(count) => {
+                let Some(template) = replica_set.template() else { return Ok(()) };
+                let owner = meta::controller_reference(replica_set);
+                let pod = pods::from_template(template, &key.namespace, &key.name, owner);
+
+                // Send the same pod `count` times. The API server gives each copy its own name.
+                let result = owned_pods.create(iter::repeat_n(&pod, count)).await;
+                result.map_err(|error| PodWriteError { reason: reasons::FAILED_CREATE, error })
+            }
+            PodPlan::Delete(surplus_pods) => {
+                let result = owned_pods.delete(&surplus_pods).await;
+                result.map_err(|error| PodWriteError { reason: "FailedDelete", error })
+            }
+        }
+    }
+
+    /// Computes the ReplicaSet's status, and writes the status if it has changed. Returns the time
+    /// until the next ready pod becomes available, or `None` if no pod is waiting for that.
+    async fn report_status(
+        &self,
+        key: &Key,
+        replica_set: &O,
+        observed: &[Arc<Pod>],
+        write_error: Option<&PodWriteError>,
+        now: Timestamp,
+    ) -> Result<Option<Duration>, Error> {
+        let failure = write_error.map(|write_error| ReplicaFailure {
+            reason: write_error.reason.to_owned(),
+            message: write_error.error.cause(),
+            since: now,
+        });
+        let plan = plan_status(replica_set, observed, failure, now);
+
+        if plan.status != replica_set.status() {
+            let desired = replica_set.with_status(&plan.status);
+            let updated = self.context.write_status(&O::kind(&()), key, &desired).await?;
+            // A change of a pod often triggers the next pass before the cache shows this write.
+            // That pass must wait, because its own status update would fail with a conflict.
+            self.status_expectations.expect_write(key, updated.meta());
+        }
+        Ok(plan.recheck_after)
+    }
 }
 
-struct Failed {
+/// Returns true if the ReplicaSet's selector matches the labels of the pod.
+fn selects_pod<O: Replicated>(replica_set: &O, pod: &Pod) -> bool {
+    let Ok(selector) = replica_set.selector() else { return false };
+    meta::selects(&selector, &pod.metadata)
+}
+
+/// An error that occurred while a pass created or deleted pods.
+struct PodWriteError {
+    /// The reason for the `ReplicaFailure` condition, which is `FailedCreate` or `FailedDelete`.
     reason: &'static str,
     error: Error,
 }
 
-/// The pods to create or delete.
+/// The pods that one pass must create or delete.
 #[derive(Debug, PartialEq)]
 enum PodPlan {
-    /// None: their number is right.
-    Settled,
-    /// Create this many.
+    /// No pod must be created or deleted.
+    NoChange,
+    /// Create this number of pods from the ReplicaSet's template.
     Create(usize),
-    /// Delete these.
+    /// Delete these surplus pods.
     Delete(Vec<Arc<Pod>>),
 }
 
-/// Compares `desired` replicas with the `observed` pods of the set.
+/// Compares the `desired` number of replicas with the ReplicaSet's `observed` pods, and decides
+/// which pods to create or delete.
+///
+/// `find_related` is called only if there are too many pods. It receives the active pods, and
+/// returns the pods of all ReplicaSets of the same Deployment.
 fn plan_pods(
     desired: i32,
     observed: &[Arc<Pod>],
-    related: impl FnOnce(&[Arc<Pod>]) -> Vec<Arc<Pod>>,
+    find_related: impl FnOnce(&[Arc<Pod>]) -> Vec<Arc<Pod>>,
     now: Timestamp,
 ) -> PodPlan {
+    // Count only the active pods, so that finished and terminating pods are replaced at once.
     let active: Vec<Arc<Pod>> =
         observed.iter().filter(|pod| pods::is_active(pod)).cloned().collect();
     let desired = usize::try_from(desired).unwrap_or(0);
-    match desired.checked_sub(active.len()) {
-        Some(0) => PodPlan::Settled,
-        Some(missing) => PodPlan::Create(missing),
-        None => {
-            let related = related(&active);
-            let excess = active.len().saturating_sub(desired).min(BURST);
-            PodPlan::Delete(plan_victims(active, &related, excess, now))
-        }
+
+    if active.len() == desired {
+        return PodPlan::NoChange;
     }
+    if active.len() < desired {
+        let missing = desired - active.len();
+        return PodPlan::Create(missing);
+    }
+
+    // There are too many pods, so delete the least useful pods.
+    let surplus = active.len() - desired;
+    let delete_count = surplus.min(MAX_PODS_PER_PASS);
+    let related = find_related(&active);
+    PodPlan::Delete(choose_pods_to_delete(active, &related, delete_count, now))
 }
 
-/// The status that follows from the pods, and the time until it changes without
-/// an event.
+/// The status that a ReplicaSet should have, and the time after which to compute it again.
+struct StatusPlan {
+    status: ReplicaStatus,
+    /// The time until the next ready pod has been ready for `minReadySeconds`. The pod then counts
+    /// as available, although no watch event arrives.
+    recheck_after: Option<Duration>,
+}
+
+/// Computes the ReplicaSet's status from its `observed` pods. `failure` is the error that this
+/// pass got when it created or deleted pods.
 fn plan_status<O: Replicated>(
-    set: &O,
+    replica_set: &O,
     observed: &[Arc<Pod>],
-    failure: Option<Failure>,
+    failure: Option<ReplicaFailure>,
     now: Timestamp,
-) -> (Counts, Option<Duration>) {
-    let template_labels =
-        set.template().and_then(|template| template.metadata.as_ref()).map(meta::labels);
-    let mut counts =
-        Counts { observed_generation: set.meta().generation.unwrap_or(0), ..Counts::default() };
-    let mut next: Option<Duration> = None;
+) -> StatusPlan {
+    let observed_generation = replica_set.meta().generation.unwrap_or(0);
+    let mut status = ReplicaStatus { observed_generation, ..ReplicaStatus::default() };
+    let mut recheck_after: Option<Duration> = None;
+
     for pod in observed {
-        if !pods::is_active(pod) {
-            counts.terminating +=
-                i32::from(meta::is_deleting(&pod.metadata) && !pods::is_terminal(pod));
+        // A finished pod is not counted at all, and a terminating pod is counted separately.
+        if pods::is_terminal(pod) {
             continue;
         }
-        counts.replicas += 1;
-        let labels = meta::labels(&pod.metadata);
-        let carries_all = template_labels.is_none_or(|wanted| {
-            wanted.iter().all(|(name, value)| labels.get(name) == Some(value))
-        });
-        counts.fully_labeled += i32::from(carries_all);
-        match pods::availability(pod, set.min_ready(), now) {
+        if meta::is_deleting(&pod.metadata) {
+            status.terminating += 1;
+            continue;
+        }
+
+        status.replicas += 1;
+        if has_all_template_labels(replica_set, pod) {
+            status.fully_labeled += 1;
+        }
+        match pods::availability(pod, replica_set.min_ready(), now) {
             Availability::Available => {
-                counts.ready += 1;
-                counts.available += 1;
+                status.ready += 1;
+                status.available += 1;
             }
-            Availability::In(wait) => {
-                counts.ready += 1;
-                next = Some(next.map_or(wait, |known| known.min(wait)));
+            Availability::In(delay) => {
+                // The pod is ready, but becomes available only after `delay`.
+                status.ready += 1;
+                if recheck_after.is_none_or(|shortest| delay < shortest) {
+                    recheck_after = Some(delay);
+                }
             }
             Availability::Unready => {}
         }
     }
-    let known = set.status();
+
+    // The status of a ReplicationController has no field for terminating pods.
     if !O::REPORTS_TERMINATING {
-        counts.terminating = 0;
+        status.terminating = 0;
     }
-    // A lasting failure keeps its first time and message: each error names another
-    // pod, and a status that changes with every try would be written every time.
-    counts.failure = failure.map(|failure| match known.failure {
-        Some(old) if old.reason == failure.reason => old,
-        _ => failure,
-    });
-    (counts, next)
+
+    // If the same kind of failure repeats, keep its first time and message. Each error mentions
+    // another pod, so the status would otherwise change and be written after every attempt.
+    let previous_failure = replica_set.status().failure;
+    status.failure = match (previous_failure, failure) {
+        (Some(previous), Some(current)) if previous.reason == current.reason => Some(previous),
+        (_, current) => current,
+    };
+    StatusPlan { status, recheck_after }
+}
+
+/// Returns true if the pod has all labels of the ReplicaSet's pod template.
+fn has_all_template_labels<O: Replicated>(replica_set: &O, pod: &Pod) -> bool {
+    let Some(template) = replica_set.template() else { return true };
+    let Some(template_metadata) = &template.metadata else { return true };
+
+    let pod_labels = meta::labels(&pod.metadata);
+    let template_labels = meta::labels(template_metadata);
+    template_labels.iter().all(|(name, value)| pod_labels.get(name) == Some(value))
 }
 
 #[cfg(test)]
@@ -263,12 +354,12 @@ mod tests {
     use crate::testing;
     use crate::testing::at;
 
-    fn deleting(mut pod: Pod) -> Arc<Pod> {
+    fn terminating_pod(mut pod: Pod) -> Arc<Pod> {
         pod.metadata.deletion_timestamp = Some(meta::time(at(1)));
         Arc::new(pod)
     }
 
-    fn failed(mut pod: Pod) -> Arc<Pod> {
+    fn failed_pod(mut pod: Pod) -> Arc<Pod> {
         pod.status.as_mut().unwrap().phase = Some("Failed".into());
         Arc::new(pod)
     }
@@ -278,14 +369,19 @@ mod tests {
         let live = |name| Arc::new(testing::ready_pod(name, at(0)));
         let cases = [
             ("none yet", 3, vec![], PodPlan::Create(3)),
-            ("enough", 2, vec![live("a"), live("b")], PodPlan::Settled),
+            ("enough", 2, vec![live("a"), live("b")], PodPlan::NoChange),
             (
                 "a deleting pod is replaced at once",
                 2,
-                vec![live("a"), deleting(testing::pod("b"))],
+                vec![live("a"), terminating_pod(testing::pod("b"))],
                 PodPlan::Create(1),
             ),
-            ("a failed pod is replaced", 1, vec![failed(testing::pod("a"))], PodPlan::Create(1)),
+            (
+                "a failed pod is replaced",
+                1,
+                vec![failed_pod(testing::pod("a"))],
+                PodPlan::Create(1),
+            ),
             (
                 "the pending one goes first",
                 1,
@@ -320,11 +416,12 @@ mod tests {
             Arc::new(testing::ready_pod("a", at(80))),
             Arc::new(testing::ready_pod("b", at(97))),
             Arc::new(unlabelled),
-            deleting(testing::pod("d")),
-            deleting(Arc::unwrap_or_clone(failed(testing::pod("e")))),
+            terminating_pod(testing::pod("d")),
+            terminating_pod(Arc::unwrap_or_clone(failed_pod(testing::pod("e")))),
         ];
-        let (counts, next) = plan_status(&set, &observed, None, at(100));
-        let expected = Counts {
+        let StatusPlan { status: counts, recheck_after } =
+            plan_status(&set, &observed, None, at(100));
+        let expected = ReplicaStatus {
             replicas: 3,
             fully_labeled: 2,
             ready: 2,
@@ -334,11 +431,11 @@ mod tests {
             failure: None,
         };
         assert_eq!(counts, expected);
-        assert_eq!(next, Some(Duration::from_secs(7)));
+        assert_eq!(recheck_after, Some(Duration::from_secs(7)));
         let reported = set.with_status(&counts);
         assert_eq!(reported.status(), counts, "what is written reads back");
         assert_eq!(
-            plan_status(&reported, &observed, None, at(100)).0,
+            plan_status(&reported, &observed, None, at(100)).status,
             reported.status(),
             "nothing is written twice"
         );
@@ -346,36 +443,37 @@ mod tests {
 
     #[test]
     fn a_lasting_failure_keeps_its_first_time_and_message() {
-        let failure = |second| Failure {
+        let failure = |second| ReplicaFailure {
             reason: "FailedCreate".into(),
             message: format!("pods \"web-{second}\" is forbidden: exceeded quota"),
             since: at(second),
         };
         let set = ReplicaSet { metadata: testing::meta("web"), ..ReplicaSet::default() };
-        let (counts, _) = plan_status(&set, &[], Some(failure(5)), at(5));
+        let counts = plan_status(&set, &[], Some(failure(5)), at(5)).status;
         let reported = set.with_status(&counts);
-        let (again, _) = plan_status(&reported, &[], Some(failure(9)), at(9));
+        let again = plan_status(&reported, &[], Some(failure(9)), at(9)).status;
         assert_eq!(again, reported.status());
-        let other = || Some(Failure { reason: "FailedDelete".into(), ..failure(9) });
-        assert_eq!(plan_status(&reported, &[], other(), at(9)).0.failure, other());
-        let (recovered, _) = plan_status(&reported, &[], None, at(10));
+        let other = || Some(ReplicaFailure { reason: "FailedDelete".into(), ..failure(9) });
+        assert_eq!(plan_status(&reported, &[], other(), at(9)).status.failure, other());
+        let recovered = plan_status(&reported, &[], None, at(10)).status;
         assert_eq!(recovered.failure, None);
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_set_whose_pods_vanish_backs_off() {
-        let (client, asked) = testing::server([200]);
+        let (client, sent_requests) = testing::fake_server([200]);
         let context = testing::context(client);
         let spec = serde_json::json!({"replicas": 3, "selector": {}, "template": {}});
         let set =
             ReplicaSet { metadata: testing::meta("web"), spec: testing::typed(spec), status: None };
         context.caches.replica_sets.apply(set);
-        let (controller, _) = ReplicaSets::new(&context, &context.caches.replica_sets);
+        let (controller, _) = ReplicaSetController::new(&context, &context.caches.replica_sets);
         let mut next = Next::OnChange;
         for _ in 0..20 {
             next = controller.pass(&Key::new("default", "web")).await.unwrap();
         }
-        let created = asked.lock().iter().filter(|one| one.0.starts_with("POST")).count();
+        let created =
+            sent_requests.lock().iter().filter(|request| request.0.starts_with("POST")).count();
         assert_eq!((created, next), (15, Next::After(Duration::from_secs(1))));
     }
 }

@@ -21,7 +21,7 @@ const DELETION_COST: &str = "controller.kubernetes.io/pod-deletion-cost";
 
 /// Picks `count` of `pods` to delete. `related` are the live pods of all
 /// ReplicaSets of the same Deployment; nodes with many of them lose pods first.
-pub(crate) fn plan_victims(
+pub(crate) fn choose_pods_to_delete(
     pods: Vec<Arc<Pod>>,
     related: &[Arc<Pod>],
     count: usize,
@@ -30,60 +30,83 @@ pub(crate) fn plan_victims(
     if count >= pods.len() {
         return pods;
     }
-    let mut on_node: HashMap<&str, usize> = HashMap::new();
+
+    // Count the active related pods on each node.
+    let mut related_by_node: HashMap<&str, usize> = HashMap::new();
     for pod in related.iter().filter(|pod| pods::is_active(pod)) {
-        *on_node.entry(pods::node_name(pod)).or_default() += 1;
+        *related_by_node.entry(pods::node_name(pod)).or_default() += 1;
     }
-    let mut ranked: Vec<(Rank, Arc<Pod>)> = pods
-        .into_iter()
-        .map(|pod| {
-            (Rank::of(&pod, on_node.get(pods::node_name(&pod)).copied().unwrap_or(0), now), pod)
-        })
-        .collect();
-    ranked.sort_by(|(one, _), (two, _)| one.cmp(two));
+
+    // Compute the rank of each pod once, before the pods are sorted.
+    let mut ranked: Vec<(DeletionRank, Arc<Pod>)> = Vec::with_capacity(pods.len());
+    for pod in pods {
+        let related_on_node = related_by_node.get(pods::node_name(&pod)).copied().unwrap_or(0);
+        let rank = DeletionRank::for_pod(&pod, related_on_node, now);
+        ranked.push((rank, pod));
+    }
+
+    // Take the pods with the lowest ranks.
+    ranked.sort_by(|(left, _), (right, _)| left.cmp(right));
     ranked.into_iter().take(count).map(|(_, pod)| pod).collect()
 }
 
-/// A pod's rank; the smallest is deleted first.
+/// The key by which pods are sorted for deletion. The pod with the lowest rank is deleted first.
+///
+/// The derived `Ord` compares the fields from top to bottom, and `false` is lower than `true`.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
-struct Rank {
-    assigned: bool,
+struct DeletionRank {
+    /// True if the scheduler has assigned the pod to a node.
+    has_node: bool,
+    /// The pod's phase as a number: 0 for `Pending`, 1 for `Unknown` and 2 for any other phase.
     phase: u8,
-    ready: bool,
-    cost: i32,
-    related: Reverse<usize>,
+    is_ready: bool,
+    /// The value of the annotation [`DELETION_COST`], or 0 if the pod has no valid value.
+    deletion_cost: i32,
+    /// The number of active pods of the same Deployment on the pod's node.
+    related_on_node: Reverse<usize>,
+    /// The order of magnitude of the time for which the pod has been ready.
     ready_magnitude: u32,
+    /// The highest restart count of the pod's main containers, followed by that of its sidecars.
     restarts: Reverse<[i32; 2]>,
+    /// The order of magnitude of the pod's age.
     age_magnitude: u32,
+    /// The pod's UID, which decides if all other fields are equal.
     uid: String,
 }
 
-impl Rank {
-    fn of(pod: &Pod, related: usize, now: Timestamp) -> Self {
+impl DeletionRank {
+    fn for_pod(pod: &Pod, related_on_node: usize, now: Timestamp) -> Self {
+        let phase = match pods::phase(pod) {
+            "Pending" => 0,
+            "Unknown" => 1,
+            _ => 2,
+        };
+        let cost_annotation = meta::annotation(&pod.metadata, DELETION_COST);
+        let deletion_cost = cost_annotation.and_then(|cost| cost.parse().ok()).unwrap_or(0);
+
+        // A missing timestamp counts as the current time, which gives the lowest magnitude.
+        let ready_since = pods::ready_since(pod).unwrap_or(now);
         let created = pod.metadata.creation_timestamp.as_ref().map_or(now, |time| time.0);
+
         Self {
-            assigned: !pods::node_name(pod).is_empty(),
-            phase: match pods::phase(pod) {
-                "Pending" => 0,
-                "Unknown" => 1,
-                _ => 2,
-            },
-            ready: pods::is_ready(pod),
-            cost: meta::annotation(&pod.metadata, DELETION_COST)
-                .and_then(|cost| cost.parse().ok())
-                .unwrap_or(0),
-            related: Reverse(related),
-            ready_magnitude: pods::ready_since(pod).map_or(0, |since| magnitude(since, now)),
-            restarts: Reverse(pods::restarts(pod)),
-            age_magnitude: magnitude(created, now),
+            has_node: !pods::node_name(pod).is_empty(),
+            phase,
+            is_ready: pods::is_ready(pod),
+            deletion_cost,
+            related_on_node: Reverse(related_on_node),
+            ready_magnitude: magnitude_of_elapsed_time(ready_since, now),
+            restarts: Reverse(pods::max_restart_counts(pod)),
+            age_magnitude: magnitude_of_elapsed_time(created, now),
             uid: meta::uid(&pod.metadata).to_owned(),
         }
     }
 }
 
-/// The order of magnitude of an age: its number of binary digits in seconds.
-fn magnitude(since: Timestamp, now: Timestamp) -> u32 {
-    u64::BITS - skiff_clock::elapsed(since, now).as_secs().leading_zeros()
+/// Returns the order of magnitude of the time between `since` and `now`. This is the number of
+/// binary digits that the time has in seconds, so all times from 64 to 127 seconds give 7.
+fn magnitude_of_elapsed_time(since: Timestamp, now: Timestamp) -> u32 {
+    let seconds = skiff_clock::elapsed(since, now).as_secs();
+    u64::BITS - seconds.leading_zeros()
 }
 
 #[cfg(test)]
@@ -96,52 +119,56 @@ mod tests {
 
     const NOW: i64 = 100_000;
 
-    fn ready(name: &str) -> Pod {
+    fn long_ready_pod(name: &str) -> Pod {
         testing::ready_pod(name, at(NOW - 5_000))
     }
 
-    fn on(mut pod: Pod, node: &str) -> Pod {
+    fn assigned_to_node(mut pod: Pod, node: &str) -> Pod {
         pod.spec = Some(PodSpec { node_name: Some(node.into()), ..PodSpec::default() });
         pod
     }
 
     #[test]
     fn pods_that_serve_least_are_deleted_first() {
-        let mut running_unready = ready("b");
+        let mut running_unready = long_ready_pod("b");
         running_unready.status.as_mut().unwrap().conditions = None;
         let in_phase = |name, phase: &str| {
-            let mut pod = on(testing::pod(name), "node-1");
+            let mut pod = assigned_to_node(testing::pod(name), "node-1");
             pod.status.as_mut().unwrap().phase = Some(phase.into());
             pod
         };
-        let mut cheap = ready("b");
+        let mut cheap = long_ready_pod("b");
         cheap.metadata.annotations = testing::labels(&[(DELETION_COST, "-5")]);
-        let mut restarted = ready("b");
+        let mut restarted = long_ready_pod("b");
         restarted.status.as_mut().unwrap().container_statuses =
             Some(vec![ContainerStatus { restart_count: 3, ..ContainerStatus::default() }]);
-        let mut younger = ready("b");
+        let mut younger = long_ready_pod("b");
         younger.metadata.creation_timestamp = Some(meta::time(at(NOW - 6_000)));
         let cases = [
-            ("unassigned before assigned", ready("a"), testing::pod("b")),
-            ("pending before running", ready("a"), on(testing::pod("b"), "node-1")),
+            ("unassigned before assigned", long_ready_pod("a"), testing::pod("b")),
+            (
+                "pending before running",
+                long_ready_pod("a"),
+                assigned_to_node(testing::pod("b"), "node-1"),
+            ),
             ("pending before unknown", in_phase("a", "Unknown"), in_phase("b", "Pending")),
             ("unknown before running", in_phase("a", "Running"), in_phase("b", "Unknown")),
-            ("unready before ready", ready("a"), running_unready),
-            ("lower deletion cost", ready("a"), cheap),
-            ("crowded node", on(ready("a"), "node-2"), ready("b")),
-            ("shorter ready", ready("a"), testing::ready_pod("b", at(NOW - 10))),
-            ("more restarts", ready("a"), restarted),
-            ("younger", ready("a"), younger),
+            ("unready before ready", long_ready_pod("a"), running_unready),
+            ("lower deletion cost", long_ready_pod("a"), cheap),
+            ("crowded node", assigned_to_node(long_ready_pod("a"), "node-2"), long_ready_pod("b")),
+            ("shorter ready", long_ready_pod("a"), testing::ready_pod("b", at(NOW - 10))),
+            ("more restarts", long_ready_pod("a"), restarted),
+            ("younger", long_ready_pod("a"), younger),
         ];
         for (name, survivor, victim) in cases {
             let pods = vec![Arc::new(survivor), Arc::new(victim)];
             let related: Vec<_> = if name == "crowded node" {
-                pods.iter().cloned().chain([Arc::new(ready("related"))]).collect()
+                pods.iter().cloned().chain([Arc::new(long_ready_pod("related"))]).collect()
             } else {
                 pods.clone()
             };
             for pods in [pods.clone(), pods.into_iter().rev().collect()] {
-                let victims = plan_victims(pods, &related, 1, at(NOW));
+                let victims = choose_pods_to_delete(pods, &related, 1, at(NOW));
                 assert_eq!(meta::name(&victims[0].metadata), "b", "{name}");
             }
         }

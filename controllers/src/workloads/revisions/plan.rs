@@ -14,19 +14,19 @@ use skiff_api::pod::same_spec;
 use skiff_api::shape::equal;
 use skiff_api::untyped::Place as _;
 
-use super::Versioned;
+use super::RevisionedWorkload;
 use crate::framework::error::Error;
 use crate::framework::meta;
 use crate::workloads::deployment::template_hash;
 
 /// Annotation of `kubectl apply`. Revisions do without it: it repeats the template.
-const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
+const LAST_APPLIED_ANNOTATION: &str = "kubectl.kubernetes.io/last-applied-configuration";
 
 /// The next change to the revisions.
 #[derive(Debug, PartialEq)]
-pub(super) enum Change {
+pub(super) enum RevisionChange {
     /// None: the newest revision has the current template.
-    None(Arc<ControllerRevision>),
+    UpToDate(Arc<ControllerRevision>),
     /// An earlier revision has the current template and takes this number.
     Renumber(Arc<ControllerRevision>, i64),
     /// No revision has the current template: create this one.
@@ -34,60 +34,61 @@ pub(super) enum Change {
 }
 
 /// Compares the workload's template with the observed revisions.
-pub(super) fn plan_change<O: Versioned>(
+pub(super) fn plan_revision_change<O: RevisionedWorkload>(
     owner: &O,
     observed: &[Arc<ControllerRevision>],
-) -> Result<Change, Error> {
+) -> Result<RevisionChange, Error> {
     let Some(template) = owner.template() else {
         return Err(Error::Invalid(format!("the {} has no template", O::kind(&()))));
     };
-    let data = data(template)?;
-    let newest = observed.iter().map(|revision| revision.revision).max().unwrap_or(0);
-    let next = newest.saturating_add(1);
-    let same = |revision: &&&Arc<ControllerRevision>| {
-        let known = revision.data.as_ref().map(|known| &known.0);
-        known.is_some_and(|known| *known == data || has_template(known, template))
+    let patch = template_patch(template)?;
+    let newest_number = observed.iter().map(|revision| revision.revision).max().unwrap_or(0);
+    let next_number = newest_number.saturating_add(1);
+    let has_current_template = |revision: &ControllerRevision| {
+        let Some(RawExtension(stored_patch)) = &revision.data else { return false };
+        *stored_patch == patch || patch_restores_template(stored_patch, template)
     };
-    // The newest one usually matches, and reading them takes time.
+
+    // Compare the newest revision first. It usually matches, and decoding a revision takes time.
     let mut newest_first: Vec<&Arc<ControllerRevision>> =
-        observed.iter().filter(|revision| is_usable::<O>(revision)).collect();
+        observed.iter().filter(|revision| has_usable_name::<O>(revision)).collect();
     newest_first.sort_by_key(|revision| Reverse(revision.revision));
-    let known = newest_first.iter().find(same).copied();
-    Ok(match known {
-        Some(known) if known.revision == newest => Change::None(Arc::clone(known)),
-        Some(known) => Change::Renumber(Arc::clone(known), next),
-        None => {
-            let hash = template_hash(template, owner.collision_count())?;
-            let mut labels =
-                template.metadata.as_ref().map(meta::labels).cloned().unwrap_or_default();
-            labels.insert(O::HASH_LABEL.into(), hash.clone());
-            Change::Create(Box::new(ControllerRevision {
-                metadata: ObjectMeta {
-                    name: Some(meta::derived_name(
-                        meta::name(owner.meta()),
-                        &hash,
-                        O::LONGEST_NAME,
-                    )),
-                    namespace: owner.meta().namespace.clone(),
-                    labels: Some(labels),
-                    annotations: annotations(owner.meta()),
-                    owner_references: Some(vec![meta::controller_reference(owner)]),
-                    ..ObjectMeta::default()
-                },
-                data: Some(RawExtension(data)),
-                revision: next,
-            }))
+    let matching = newest_first.into_iter().find(|revision| has_current_template(revision));
+    if let Some(revision) = matching {
+        if revision.revision == newest_number {
+            return Ok(RevisionChange::UpToDate(Arc::clone(revision)));
         }
-    })
+        return Ok(RevisionChange::Renumber(Arc::clone(revision), next_number));
+    }
+
+    // No revision has the current template, so build a new revision.
+    let hash = template_hash(template, owner.collision_count())?;
+    let name = meta::derived_name(meta::name(owner.meta()), &hash, O::MAX_REVISION_NAME_LENGTH);
+    let template_labels = template.metadata.as_ref().map(meta::labels);
+    let mut labels = template_labels.cloned().unwrap_or_default();
+    labels.insert(O::HASH_LABEL.into(), hash);
+    let revision = ControllerRevision {
+        metadata: ObjectMeta {
+            name: Some(name),
+            namespace: owner.meta().namespace.clone(),
+            labels: Some(labels),
+            annotations: revision_annotations(owner.meta()),
+            owner_references: Some(vec![meta::controller_reference(owner)]),
+            ..ObjectMeta::default()
+        },
+        data: Some(RawExtension(patch)),
+        revision: next_number,
+    };
+    Ok(RevisionChange::Create(Box::new(revision)))
 }
 
 /// Whether pods can be made from the revision. A stored one may have too long a name.
-pub(crate) fn is_usable<O: Versioned>(revision: &ControllerRevision) -> bool {
-    meta::name(&revision.metadata).len() <= O::LONGEST_NAME
+pub(crate) fn has_usable_name<O: RevisionedWorkload>(revision: &ControllerRevision) -> bool {
+    meta::name(&revision.metadata).len() <= O::MAX_REVISION_NAME_LENGTH
 }
 
 /// Unused revisions beyond the limit, oldest first.
-pub(super) fn plan_cleanup(
+pub(super) fn plan_revision_cleanup(
     limit: Option<i32>,
     observed: &[Arc<ControllerRevision>],
     is_used: impl Fn(&ControllerRevision) -> bool,
@@ -95,22 +96,22 @@ pub(super) fn plan_cleanup(
     let mut unused: Vec<_> = observed.iter().filter(|revision| !is_used(revision)).collect();
     unused.sort_by_key(|revision| revision.revision);
     // A negative limit keeps all.
-    let kept = usize::try_from(limit.unwrap_or(10)).unwrap_or(usize::MAX);
-    let surplus = unused.len().saturating_sub(kept);
-    unused.into_iter().take(surplus).cloned().collect()
+    let revisions_to_keep = usize::try_from(limit.unwrap_or(10)).unwrap_or(usize::MAX);
+    let surplus_count = unused.len().saturating_sub(revisions_to_keep);
+    unused.into_iter().take(surplus_count).cloned().collect()
 }
 
 /// The pod template that a revision restores.
-pub(crate) fn template_of(revision: &ControllerRevision) -> Option<PodTemplateSpec> {
-    restored(&revision.data.as_ref()?.0)
+pub(crate) fn revision_pod_template(revision: &ControllerRevision) -> Option<PodTemplateSpec> {
+    decode_template_from_patch(&revision.data.as_ref()?.0)
 }
 
-fn restored(data: &Value) -> Option<PodTemplateSpec> {
-    skiff_codec::decode(data.pointer("/spec/template")?).ok()
+fn decode_template_from_patch(patch: &Value) -> Option<PodTemplateSpec> {
+    skiff_codec::decode(patch.pointer("/spec/template")?).ok()
 }
 
 /// The patch that restores the template, as `kubectl` applies it.
-fn data(template: &PodTemplateSpec) -> Result<Value, Error> {
+fn template_patch(template: &PodTemplateSpec) -> Result<Value, Error> {
     let mut template = serde_json::to_value(template)
         .map_err(|err| Error::Invalid(format!("pod template: {err}")))?;
     template.put(&["$patch"], json!("replace"));
@@ -118,18 +119,17 @@ fn data(template: &PodTemplateSpec) -> Result<Value, Error> {
 }
 
 /// Whether a revision's patch restores an equal template, maybe spelled differently.
-fn has_template(data: &Value, template: &PodTemplateSpec) -> bool {
-    restored(data).is_some_and(|known| {
-        equal(&*or_default(&known.metadata), &*or_default(&template.metadata))
-            && same_spec(&or_default(&known.spec), &or_default(&template.spec))
-    })
+fn patch_restores_template(patch: &Value, template: &PodTemplateSpec) -> bool {
+    let Some(stored) = decode_template_from_patch(patch) else { return false };
+    let has_same_metadata = equal(&*or_default(&stored.metadata), &*or_default(&template.metadata));
+    has_same_metadata && same_spec(&or_default(&stored.spec), &or_default(&template.spec))
 }
 
 /// The annotations of a revision. `kubectl rollout history` shows
 /// `kubernetes.io/change-cause`.
-fn annotations(owner: &ObjectMeta) -> Option<BTreeMap<String, String>> {
+fn revision_annotations(owner: &ObjectMeta) -> Option<BTreeMap<String, String>> {
     let mut annotations = owner.annotations.clone()?;
-    annotations.remove(LAST_APPLIED);
+    annotations.remove(LAST_APPLIED_ANNOTATION);
     Some(annotations).filter(|annotations| !annotations.is_empty())
 }
 
@@ -140,17 +140,22 @@ mod tests {
     use super::*;
     use crate::testing;
 
-    fn set(template: PodTemplateSpec) -> DaemonSet {
+    fn daemon_set_with_template(template: PodTemplateSpec) -> DaemonSet {
         let spec = DaemonSetSpec { template, ..DaemonSetSpec::default() };
         let mut metadata = testing::meta("log");
-        metadata.annotations =
-            testing::labels(&[("kubernetes.io/change-cause", "a new image"), (LAST_APPLIED, "{}")]);
+        metadata.annotations = testing::labels(&[
+            ("kubernetes.io/change-cause", "a new image"),
+            (LAST_APPLIED_ANNOTATION, "{}"),
+        ]);
         DaemonSet { metadata, spec: Some(spec), status: None }
     }
 
-    fn created(set: &DaemonSet, observed: &[Arc<ControllerRevision>]) -> Arc<ControllerRevision> {
-        match plan_change(set, observed).unwrap() {
-            Change::Create(revision) => Arc::new(*revision),
+    fn expect_new_revision(
+        set: &DaemonSet,
+        observed: &[Arc<ControllerRevision>],
+    ) -> Arc<ControllerRevision> {
+        match plan_revision_change(set, observed).unwrap() {
+            RevisionChange::Create(revision) => Arc::new(*revision),
             other => panic!("expected a new revision, not {other:?}"),
         }
     }
@@ -159,23 +164,27 @@ mod tests {
     fn templates_match_despite_empty_values() {
         let mut verbose = testing::template("log:1");
         verbose.spec.as_mut().unwrap().host_network = Some(false);
-        let first = created(&set(verbose.clone()), &[]);
-        assert_eq!(template_of(&first), Some(verbose));
+        let first = expect_new_revision(&daemon_set_with_template(verbose.clone()), &[]);
+        assert_eq!(revision_pod_template(&first), Some(verbose));
         assert_eq!(
             first.metadata.annotations,
             testing::labels(&[("kubernetes.io/change-cause", "a new image")])
         );
-        let lean = set(testing::template("log:1"));
+        let lean = daemon_set_with_template(testing::template("log:1"));
         let observed = [Arc::clone(&first)];
-        assert_eq!(plan_change(&lean, &observed).unwrap(), Change::None(Arc::clone(&first)));
-        let second = created(&set(testing::template("log:2")), &observed);
+        assert_eq!(
+            plan_revision_change(&lean, &observed).unwrap(),
+            RevisionChange::UpToDate(Arc::clone(&first))
+        );
+        let second =
+            expect_new_revision(&daemon_set_with_template(testing::template("log:2")), &observed);
         assert_eq!(second.revision, 2);
         let both = [Arc::clone(&first), second];
-        assert_eq!(plan_change(&lean, &both).unwrap(), Change::Renumber(first, 3));
+        assert_eq!(plan_revision_change(&lean, &both).unwrap(), RevisionChange::Renumber(first, 3));
     }
 
     #[test]
-    fn unused_revisions_beyond_the_limit_go_oldest_first() {
+    fn unused_revisions_beyond_the_limit_are_deleted_oldest_first() {
         let revision = |number| {
             let metadata = testing::meta(&format!("log-{number}"));
             Arc::new(ControllerRevision { metadata, revision: number, ..Default::default() })
@@ -185,7 +194,7 @@ mod tests {
         let cases =
             [(None, vec![]), (Some(2), vec![2]), (Some(0), vec![2, 3, 4]), (Some(-1), vec![])];
         for (limit, expected) in cases {
-            let surplus = plan_cleanup(limit, &observed, used);
+            let surplus = plan_revision_cleanup(limit, &observed, used);
             let numbers: Vec<i64> = surplus.iter().map(|revision| revision.revision).collect();
             assert_eq!(numbers, expected, "{limit:?}");
         }
@@ -194,13 +203,13 @@ mod tests {
     #[test]
     fn a_stored_revision_is_replaced_only_if_its_name_fits_no_label() {
         for (length, is_kept) in [(52, true), (53, false)] {
-            let mut daemons = set(testing::template("db:1"));
-            daemons.metadata.name = Some("a".repeat(length));
-            let stored = created(&daemons, &[]);
+            let mut daemon_set = daemon_set_with_template(testing::template("db:1"));
+            daemon_set.metadata.name = Some("a".repeat(length));
+            let stored = expect_new_revision(&daemon_set, &[]);
             let set: StatefulSet =
-                testing::typed(json!({ "metadata": daemons.metadata, "spec": daemons.spec }));
-            let change = plan_change(&set, &[Arc::clone(&stored)]).unwrap();
-            assert_eq!(change == Change::None(stored), is_kept, "{length}");
+                testing::typed(json!({ "metadata": daemon_set.metadata, "spec": daemon_set.spec }));
+            let change = plan_revision_change(&set, &[Arc::clone(&stored)]).unwrap();
+            assert_eq!(change == RevisionChange::UpToDate(stored), is_kept, "{length}");
         }
     }
 }

@@ -10,35 +10,35 @@ use k8s_openapi::api::core::v1::{
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
-use super::retention::first_owner;
+use super::retention::owner_of_new_claim;
 use crate::framework::meta;
 use crate::framework::pods;
 use crate::workloads::revisions::REVISION_LABEL;
 
 /// Label of a pod for its own name. A service may select a single pod by it.
-const POD_NAME: &str = "statefulset.kubernetes.io/pod-name";
+const POD_NAME_LABEL: &str = "statefulset.kubernetes.io/pod-name";
 /// Label of a pod for its ordinal.
-const POD_INDEX: &str = "apps.kubernetes.io/pod-index";
+const POD_INDEX_LABEL: &str = "apps.kubernetes.io/pod-index";
 
 pub(super) fn pod_name(set: &str, ordinal: i32) -> String {
     format!("{set}-{ordinal}")
 }
 
 /// The pod's name, cut before its ordinal if it is too long for a host name or a label.
-fn host_name(pod: &str) -> String {
+fn host_name_for_pod(pod: &str) -> String {
     let (set, ordinal) = pod.rsplit_once('-').unwrap_or_default();
     meta::derived_name(set, ordinal, meta::LONGEST_LABEL)
 }
 
 /// The ordinal in the name of a pod of `set`.
-pub(super) fn ordinal_of(set: &str, pod: &str) -> Option<i32> {
-    let (owner, ordinal) = split(pod)?;
+pub(super) fn ordinal_in_pod_name(set: &str, pod: &str) -> Option<i32> {
+    let (owner, ordinal) = split_off_ordinal(pod)?;
     (owner == set).then_some(ordinal)
 }
 
 /// Splits the name of a pod into those of its set and its ordinal. `web-01` has no
 /// ordinal: the set would never give this name.
-pub(super) fn split(pod: &str) -> Option<(&str, i32)> {
+pub(super) fn split_off_ordinal(pod: &str) -> Option<(&str, i32)> {
     let (set, digits) = pod.rsplit_once('-')?;
     let ordinal: i32 = digits.parse().ok()?;
     (ordinal.to_string() == digits).then_some((set, ordinal))
@@ -51,9 +51,9 @@ pub(super) fn claim_name(set: &str, template: &PersistentVolumeClaim, ordinal: i
 
 /// Names of the sets of which a claim of this name may be, as far as the name tells:
 /// `data-web-db-0` may be of `web-db` or `db`.
-pub(super) fn possible_owners(claim: &str) -> impl Iterator<Item = &str> {
-    let stem = split(claim).map(|(stem, _)| stem).unwrap_or_default();
-    stem.match_indices('-').filter_map(|(at, _)| stem.get(at.saturating_add(1)..))
+pub(super) fn possible_set_names(claim: &str) -> impl Iterator<Item = &str> {
+    let stem = split_off_ordinal(claim).map(|(stem, _)| stem).unwrap_or_default();
+    stem.match_indices('-').filter_map(|(position, _)| stem.get(position.saturating_add(1)..))
 }
 
 pub(super) fn claim_templates(set: &StatefulSet) -> &[PersistentVolumeClaim] {
@@ -62,16 +62,19 @@ pub(super) fn claim_templates(set: &StatefulSet) -> &[PersistentVolumeClaim] {
 }
 
 /// The claim that an ordinal has for a template.
-pub(super) fn new_claim(
+pub(super) fn build_claim(
     set: &StatefulSet,
     template: &PersistentVolumeClaim,
     ordinal: i32,
 ) -> PersistentVolumeClaim {
     let mut labels = template.metadata.labels.clone().unwrap_or_default();
-    let selector = set.spec.as_ref().and_then(|spec| spec.selector.match_labels.clone());
-    labels.extend(selector.unwrap_or_default());
+    let selector_labels = set.spec.as_ref().and_then(|spec| spec.selector.match_labels.clone());
+    labels.extend(selector_labels.unwrap_or_default());
     let mut owners = template.metadata.owner_references.clone().unwrap_or_default();
-    owners.extend(first_owner(set).filter(|_| meta::controller_of(&template.metadata).is_none()));
+    // An object can have only one controller, and the template may already specify it.
+    if meta::controller_of(&template.metadata).is_none() {
+        owners.extend(owner_of_new_claim(set));
+    }
     PersistentVolumeClaim {
         metadata: ObjectMeta {
             name: Some(claim_name(meta::name(&set.metadata), template, ordinal)),
@@ -88,31 +91,36 @@ pub(super) fn new_claim(
 }
 
 /// The pod of an ordinal, made from the template of a revision.
-pub(super) fn new_pod(
+pub(super) fn build_pod(
     set: &StatefulSet,
     spec: &StatefulSetSpec,
     template: &PodTemplateSpec,
     revision: &str,
     ordinal: i32,
 ) -> Pod {
-    let name = meta::name(&set.metadata);
+    let set_name = meta::name(&set.metadata);
     let namespace = meta::namespace(&set.metadata);
     let owner = meta::controller_reference(set);
-    let mut pod = pods::from_template(template, namespace, name, owner);
-    let own = pod_name(name, ordinal);
+    let mut pod = pods::from_template(template, namespace, set_name, owner);
+    let name_of_pod = pod_name(set_name, ordinal);
     let labels = pod.metadata.labels.get_or_insert_default();
-    labels.extend(identity_labels(&own, ordinal));
+    labels.extend(identity_labels(&name_of_pod, ordinal));
     labels.insert(REVISION_LABEL.to_owned(), revision.to_owned());
-    pod.metadata.name = Some(own.clone());
+    pod.metadata.name = Some(name_of_pod.clone());
     let pod_spec = pod.spec.get_or_insert_default();
-    pod_spec.hostname = Some(host_name(&own));
+    pod_spec.hostname = Some(host_name_for_pod(&name_of_pod));
     pod_spec.subdomain = spec.service_name.clone();
-    mount_claims(name, claim_templates(set), ordinal, pod_spec.volumes.get_or_insert_default());
+    add_claim_volumes(
+        set_name,
+        claim_templates(set),
+        ordinal,
+        pod_spec.volumes.get_or_insert_default(),
+    );
     pod
 }
 
 /// Adds the claims to a pod's volumes. Each replaces a volume of its name.
-fn mount_claims(
+fn add_claim_volumes(
     set: &str,
     templates: &[PersistentVolumeClaim],
     ordinal: i32,
@@ -134,11 +142,14 @@ fn mount_claims(
 
 /// The labels that tell a pod from the others of its set.
 pub(super) fn identity_labels(pod: &str, ordinal: i32) -> [(String, String); 2] {
-    [(POD_NAME.to_owned(), host_name(pod)), (POD_INDEX.to_owned(), ordinal.to_string())]
+    [
+        (POD_NAME_LABEL.to_owned(), host_name_for_pod(pod)),
+        (POD_INDEX_LABEL.to_owned(), ordinal.to_string()),
+    ]
 }
 
 /// Whether the pod has its identity labels.
-pub(super) fn has_identity(pod: &Pod, ordinal: i32) -> bool {
+pub(super) fn has_identity_labels(pod: &Pod, ordinal: i32) -> bool {
     let labels = meta::labels(&pod.metadata);
     identity_labels(meta::name(&pod.metadata), ordinal)
         .iter()
@@ -147,12 +158,12 @@ pub(super) fn has_identity(pod: &Pod, ordinal: i32) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::super::tests::{claim_template, set};
+    use super::super::tests::{claim_template, stateful_set};
     use super::*;
     use crate::testing;
 
     #[test]
-    fn names_hold_ordinals() {
+    fn ordinals_are_parsed_from_pod_names() {
         let cases = [
             ("web-0", Some(0)),
             ("web-12", Some(12)),
@@ -167,23 +178,23 @@ mod tests {
             ("other-1", None),
         ];
         for (name, expected) in cases {
-            assert_eq!(ordinal_of("web", name), expected, "{name}");
+            assert_eq!(ordinal_in_pod_name("web", name), expected, "{name}");
         }
-        assert_eq!(possible_owners("data-web-db-0").collect::<Vec<_>>(), ["web-db", "db"]);
-        assert_eq!(possible_owners("data").count(), 0);
+        assert_eq!(possible_set_names("data-web-db-0").collect::<Vec<_>>(), ["web-db", "db"]);
+        assert_eq!(possible_set_names("data").count(), 0);
     }
 
     #[test]
     fn a_pod_has_its_name_host_name_labels_and_claims() {
-        let mut set = set(3);
+        let mut set = stateful_set(3);
         let spec = set.spec.as_mut().unwrap();
         spec.volume_claim_templates = Some(vec![claim_template("data")]);
         let mut template = testing::template("web:1");
         let volume = |name: &str| Volume { name: name.into(), ..Volume::default() };
         template.spec.as_mut().unwrap().volumes = Some(vec![volume("data"), volume("tmp")]);
-        let pod = new_pod(&set, set.spec.as_ref().unwrap(), &template, "web-abc", 2);
+        let pod = build_pod(&set, set.spec.as_ref().unwrap(), &template, "web-abc", 2);
         assert_eq!(pod.metadata.name.as_deref(), Some("web-2"));
-        assert!(has_identity(&pod, 2));
+        assert!(has_identity_labels(&pod, 2));
         assert_eq!(
             pod.metadata.labels,
             testing::labels(&[
@@ -205,7 +216,7 @@ mod tests {
 
         let mut data = claim_template("data");
         data.metadata.owner_references = Some(testing::controlled_by("Database", "uid-db"));
-        let claim = new_claim(&set, &data, 2);
+        let claim = build_claim(&set, &data, 2);
         assert_eq!(claim.metadata.owner_references, data.metadata.owner_references);
         assert_eq!(claim.metadata.name.as_deref(), Some("data-web-2"));
         assert_eq!(claim.metadata.labels, testing::labels(&[("app", "web"), ("tier", "disk")]));

@@ -37,11 +37,11 @@ use skiff_api::shape::equal;
 use tokio::time::Instant;
 
 use self::identity::{
-    claim_name, claim_templates, identity_labels, new_claim, new_pod, ordinal_of, pod_name,
-    possible_owners, split,
+    build_claim, build_pod, claim_name, claim_templates, identity_labels, ordinal_in_pod_name,
+    pod_name, possible_set_names, split_off_ordinal,
 };
-use self::plan::{Step, View, plan, plan_status, revision_of};
-use self::retention::has_other_controller;
+use self::plan::{ObservedState, PlanStep, plan_stateful_set, plan_status, pod_revision_name};
+use self::retention::has_conflicting_controller;
 use crate::framework::cache::Cache;
 use crate::framework::context::Context;
 use crate::framework::error::{Doing, Error, chain, is_already_exists, is_namespace_terminating};
@@ -51,29 +51,33 @@ use crate::framework::meta::{self, Key};
 use crate::framework::pods;
 use crate::framework::queue::Queue;
 use crate::framework::runner::{Controller, Next};
-use crate::workloads::backoff::Failures;
+use crate::workloads::backoff::PodFailures;
 use crate::workloads::claim::{apply_claim, patch_owners, plan_claim};
-use crate::workloads::pod_control::{Action, Made, OwnedPods, PodControl, in_batches};
-use crate::workloads::revisions::{Newest, Revisions, Versioned, is_usable, template_of};
+use crate::workloads::pod_control::{
+    CreateOutcome, OwnedPods, PodAction, PodControl, create_in_batches,
+};
+use crate::workloads::revisions::{
+    NewestRevision, RevisionControl, RevisionedWorkload, has_usable_name, revision_pod_template,
+};
 
 const COMPONENT: &str = "statefulset-controller";
 /// Longest time until a failed pod is replaced. Short, because no other pod does its
 /// work.
-const LONGEST_BACKOFF: Duration = Duration::from_secs(60);
+const MAX_BACK_OFF: Duration = Duration::from_secs(60);
 
 /// Uid and generation of a set, and an ordinal: a new template starts without a
 /// back-off.
-type Place = (String, i64, i32);
+type BackOffKey = (String, i64, i32);
 
 pub(crate) struct StatefulSets {
     context: Context,
     pods: PodControl,
     /// Writes to the sets themselves.
-    own: Expectations<Key>,
+    stateful_set_expectations: Expectations<Key>,
     /// Writes to their claims.
-    claims: Expectations<Key>,
-    revisions: Revisions<StatefulSet>,
-    failures: Mutex<Failures<Place>>,
+    claim_expectations: Expectations<Key>,
+    revisions: RevisionControl<StatefulSet>,
+    failures: Mutex<PodFailures<BackOffKey>>,
 }
 
 impl StatefulSets {
@@ -84,49 +88,51 @@ impl StatefulSets {
         queue.reconciles(&caches.stateful_sets);
         queue.owns::<StatefulSet>(&caches.pods);
         queue.owns::<StatefulSet>(&caches.controller_revisions);
-        queue.adopts(&caches.pods, &caches.stateful_sets, selects);
+        queue.adopts(&caches.pods, &caches.stateful_sets, would_adopt_pod);
         // A pod of somebody else may have blocked a name.
         let sets = caches.stateful_sets.clone();
         queue.watches(&caches.pods, move |old, new| {
-            let gone = old.filter(|_| new.is_none())?;
-            let (set, _) = split(meta::name(&gone.metadata))?;
-            let key = Key::new(meta::namespace(&gone.metadata), set);
-            sets.get(&key).map(|_| key)
+            let (Some(removed_pod), None) = (old, new) else { return None };
+            let (set_name, _) = split_off_ordinal(meta::name(&removed_pod.metadata))?;
+            let key = Key::new(meta::namespace(&removed_pod.metadata), set_name);
+            sets.get(&key).is_some().then_some(key)
         });
         let sets = caches.stateful_sets.clone();
         queue.watches(&caches.claims, move |old, new| {
-            new.or(old).map_or_else(Vec::new, |claim| owners_of(&sets, claim))
+            new.or(old).map_or_else(Vec::new, |claim| stateful_sets_for_claim(&sets, claim))
         });
         let controller = Self {
             context: context.clone(),
-            pods: PodControl::worded(context, COMPONENT, wording),
-            own: Expectations::new(),
-            claims: Expectations::new(),
-            revisions: Revisions::new(context),
-            failures: Mutex::new(Failures::new(LONGEST_BACKOFF)),
+            pods: PodControl::with_event_messages(context, COMPONENT, pod_event_message),
+            stateful_set_expectations: Expectations::new(),
+            claim_expectations: Expectations::new(),
+            revisions: RevisionControl::new(context),
+            failures: Mutex::new(PodFailures::new(MAX_BACK_OFF)),
         };
         (Arc::new(controller), queue)
     }
 
     /// Key under which the failures of an ordinal's pod are counted.
-    fn place(set: &StatefulSet, ordinal: i32) -> Place {
+    fn back_off_key(set: &StatefulSet, ordinal: i32) -> BackOffKey {
         (meta::uid(&set.metadata).to_owned(), set.metadata.generation.unwrap_or(0), ordinal)
     }
 
     /// Longest time until the caches show the writes of the last pass. `candidates` are
-    /// the set's pods, as of the revision `observed`.
-    fn wait(
+    /// the set's pods, as of the revision `pod_revision`.
+    fn time_to_wait_for_caches(
         &self,
         key: &Key,
-        [own, claimed, observed]: [u64; 3],
+        [stateful_set_revision, claim_revision, pod_revision]: [u64; 3],
         candidates: &[Arc<Pod>],
     ) -> Option<Duration> {
-        let wait = self.own.wait(key, own, |_| false);
-        let wait = wait.or_else(|| self.claims.wait(key, claimed, |_| false));
-        let wait = wait.or_else(|| self.revisions.wait(key));
+        let wait =
+            self.stateful_set_expectations.time_to_wait(key, stateful_set_revision, |_| false);
+        let wait =
+            wait.or_else(|| self.claim_expectations.time_to_wait(key, claim_revision, |_| false));
+        let wait = wait.or_else(|| self.revisions.time_to_wait_for_cache(key));
         wait.or_else(|| {
-            let is_live = |uid: &str| pods::is_staying(candidates, uid);
-            self.pods.expectations.wait(key, observed, is_live)
+            let is_live = |uid: &str| pods::has_non_terminating_pod(candidates, uid);
+            self.pods.expectations.time_to_wait(key, pod_revision, is_live)
         })
     }
 
@@ -141,7 +147,7 @@ impl StatefulSets {
         }
         let update = StatefulSet { status: Some(desired), ..set.clone() };
         let updated = self.context.write_status("stateful set", key, &update).await?;
-        self.own.wrote(key, &updated.metadata);
+        self.stateful_set_expectations.expect_write(key, &updated.metadata);
         Ok(())
     }
 }
@@ -152,225 +158,279 @@ impl Controller for StatefulSets {
 
     async fn pass(&self, key: &Key) -> Result<Next, Error> {
         let caches = &self.context.caches;
-        let revisions =
+        let cache_revisions =
             [caches.stateful_sets.revision(), caches.claims.revision(), caches.pods.revision()];
         let Some(set) = caches.stateful_sets.get(key) else {
             self.pods.forget(key);
-            self.own.forget(key);
-            self.claims.forget(key);
+            self.stateful_set_expectations.forget(key);
+            self.claim_expectations.forget(key);
             self.revisions.forget(key);
             return Ok(Next::OnChange);
         };
         let uid = meta::uid(&set.metadata);
-        let mut candidates = pods::candidates(&caches.pods, &key.namespace, uid);
-        if let Some(wait) = self.wait(key, revisions, &candidates) {
+        let mut candidates = pods::owned_or_orphaned(&caches.pods, &key.namespace, uid);
+        if let Some(wait) = self.time_to_wait_for_caches(key, cache_revisions, &candidates) {
             return Ok(Next::After(wait));
         }
         let Some(spec) = &set.spec else { return Ok(Next::OnChange) };
         let selector = meta::selector(&spec.selector)?;
-        let ordinal = |pod: &Pod| ordinal_of(&key.name, meta::name(&pod.metadata));
-        candidates.retain(|pod| ordinal(pod).is_some());
-        let deleting = meta::is_deleting(&set.metadata);
-        let claim = plan_claim(uid, deleting, &selector, candidates);
-        let owned = apply_claim(&self.context.client, &*set, claim).await?;
-        if deleting {
+        let ordinal_of_pod = |pod: &Pod| ordinal_in_pod_name(&key.name, meta::name(&pod.metadata));
+        candidates.retain(|pod| ordinal_of_pod(pod).is_some());
+        let is_terminating = meta::is_deleting(&set.metadata);
+        let claim = plan_claim(uid, is_terminating, &selector, candidates);
+        let owned_pods = apply_claim(&self.context.client, &*set, claim).await?;
+        if is_terminating {
             return Ok(Next::OnChange);
         }
-        let owned: BTreeMap<i32, Arc<Pod>> =
-            owned.into_iter().filter_map(|pod| Some((ordinal(&pod)?, pod))).collect();
-        let history = self.revisions.claim(key, &set, &selector).await?;
-        let update = match self.revisions.ensure_newest(key, &set, &history).await? {
-            Newest::Current(revision) => revision,
-            Newest::Written => return Ok(Next::OnChange),
-            Newest::Collision(count) => {
-                let known = set.status.clone().unwrap_or_default();
-                let status = StatefulSetStatus { collision_count: Some(count), ..known };
-                return self.write_status(key, &set, status).await.map(|()| Next::OnChange);
+        let pods_by_ordinal: BTreeMap<i32, Arc<Pod>> =
+            owned_pods.into_iter().filter_map(|pod| Some((ordinal_of_pod(&pod)?, pod))).collect();
+
+        // The update revision is the ControllerRevision with the template in the spec.
+        let history = self.revisions.claim_revisions(key, &set, &selector).await?;
+        let update_revision = match self.revisions.ensure_newest(key, &set, &history).await? {
+            NewestRevision::Current(revision) => revision,
+            NewestRevision::JustWritten => return Ok(Next::OnChange),
+            NewestRevision::Collision(count) => {
+                let stored_status = set.status.clone().unwrap_or_default();
+                let status = StatefulSetStatus { collision_count: Some(count), ..stored_status };
+                self.write_status(key, &set, status).await?;
+                return Ok(Next::OnChange);
             }
         };
-        let current = set.status.as_ref().and_then(|status| status.current_revision.as_deref());
-        let current = history
+
+        // The current revision is the revision that the pods had before the update began.
+        let current_name =
+            set.status.as_ref().and_then(|status| status.current_revision.as_deref());
+        let current_revision = history
             .iter()
-            .find(|known| current == known.metadata.name.as_deref())
-            .filter(|known| is_usable::<StatefulSet>(known))
-            .unwrap_or(&update);
-        let view = View {
+            .find(|revision| current_name == revision.metadata.name.as_deref())
+            .filter(|revision| has_usable_name::<StatefulSet>(revision))
+            .unwrap_or(&update_revision);
+
+        // Decide on the status and on the writes to pods and claims.
+        let view = ObservedState {
             set: &set,
             spec,
-            current: meta::name(&current.metadata),
-            update: meta::name(&update.metadata),
-            pods: &owned,
-            claim: &|name| caches.claims.get(&Key::new(&key.namespace, name)),
-            rest: &|ordinal| self.failures.lock().rest(&Self::place(&set, ordinal), Instant::now()),
+            current_revision: meta::name(&current_revision.metadata),
+            update_revision: meta::name(&update_revision.metadata),
+            pods: &pods_by_ordinal,
+            find_claim: &|name| caches.claims.get(&Key::new(&key.namespace, name)),
+            remaining_back_off: &|ordinal| {
+                let back_off_key = Self::back_off_key(&set, ordinal);
+                self.failures.lock().remaining_back_off(&back_off_key, Instant::now())
+            },
             now: meta::now(),
         };
-        let (status, changes) = plan_status(&view);
-        let mut plan = plan(&view);
-        let is_new = |step: &Step| matches!(step, Step::Create(..));
+        let (status, status_changes_in) = plan_status(&view);
+        let mut plan = plan_stateful_set(&view);
+
+        // Create no pods during the back-off for a workload whose new pods never start.
+        let creates_pod = |step: &PlanStep| matches!(step, PlanStep::CreatePod(..));
         let desired = spec.replicas.unwrap_or(1);
-        let creates = plan.steps.iter().any(is_new);
-        let back_off = self.pods.back_off(key, &*set, desired, owned.values(), creates);
-        plan.steps.retain(|step| back_off.is_none() || !is_new(step));
+        let creates_any_pod = plan.steps.iter().any(creates_pod);
+        let back_off = self.pods.remaining_back_off(
+            key,
+            &*set,
+            desired,
+            pods_by_ordinal.values(),
+            creates_any_pod,
+        );
+        if back_off.is_some() {
+            plan.steps.retain(|step| !creates_pod(step));
+        }
+
+        // Write the status first. A failed clean-up of old revisions must not block the pods.
         let is_used = |revision: &ControllerRevision| {
             let name = meta::name(&revision.metadata);
-            [view.current, view.update].contains(&name)
-                || owned.values().any(|pod| revision_of(pod) == name)
+            [view.current_revision, view.update_revision].contains(&name)
+                || pods_by_ordinal.values().any(|pod| pod_revision_name(pod) == name)
         };
         self.write_status(key, &set, status).await?;
-        let cleaned = self.revisions.clean_up(&set, &history, is_used).await;
-        let next = plan.next.into_iter().chain(changes).chain(back_off).min();
-        Apply { controller: self, key, set: &set, spec, current, pods: self.pods.of(key, &*set) }
-            .run(plan.steps)
-            .await?;
-        cleaned.map(|()| next.into())
+        let clean_up_result = self.revisions.delete_old_revisions(&set, &history, is_used).await;
+        let earliest_timer =
+            [plan.next_pass_in, status_changes_in, back_off].into_iter().flatten().min();
+        let executor = PlanExecutor {
+            controller: self,
+            key,
+            set: &set,
+            spec,
+            current_revision,
+            pods: self.pods.for_owner(key, &*set),
+        };
+        executor.apply_steps(plan.steps).await?;
+        clean_up_result?;
+        Ok(earliest_timer.into())
     }
 }
 
 /// Applies the plan of one pass.
-struct Apply<'a> {
+struct PlanExecutor<'a> {
     controller: &'a StatefulSets,
     key: &'a Key,
     set: &'a StatefulSet,
     spec: &'a StatefulSetSpec,
     /// The revision from which the pods below the partition are made.
-    current: &'a ControllerRevision,
+    current_revision: &'a ControllerRevision,
     pods: OwnedPods<'a>,
 }
 
-impl Apply<'_> {
-    async fn run(&self, steps: Vec<Step>) -> Result<(), Error> {
+impl PlanExecutor<'_> {
+    async fn apply_steps(&self, steps: Vec<PlanStep>) -> Result<(), Error> {
         let mut repairs = Vec::new();
-        let mut new = Vec::new();
-        let mut deleted = Vec::new();
-        let mut failed = Vec::new();
+        let mut pods_to_create = Vec::new();
+        let mut pods_to_delete = Vec::new();
+        let mut failed_pods = Vec::new();
         for step in steps {
             match step {
-                Step::Create(ordinal, revision) => new.push((ordinal, revision)),
-                Step::Delete(pod) => deleted.push(pod),
-                Step::Replace(ordinal, pod) => {
-                    let place = StatefulSets::place(self.set, ordinal);
-                    self.controller.failures.lock().note(place, Instant::now());
-                    failed.push(pod);
+                PlanStep::CreatePod(ordinal, revision) => pods_to_create.push((ordinal, revision)),
+                PlanStep::DeletePod(pod) => pods_to_delete.push(pod),
+                PlanStep::DeleteFailedPod(ordinal, pod) => {
+                    let back_off_key = StatefulSets::back_off_key(self.set, ordinal);
+                    self.controller
+                        .failures
+                        .lock()
+                        .record_replacement(back_off_key, Instant::now());
+                    failed_pods.push(pod);
                 }
                 repair => repairs.push(repair),
             }
         }
         // A claim has to belong to its surplus pod before the pod is deleted.
-        let repaired = join_all(repairs.into_iter().map(|repair| self.repair(repair))).await;
-        repaired.into_iter().collect::<Result<(), _>>()?;
-        // A pod that the server refuses must not keep failed ones from being replaced.
-        let cleared = self.pods.delete(&failed).await;
-        in_batches(new, |(ordinal, revision)| self.create(ordinal, revision)).await?;
-        cleared.and(self.pods.delete(&deleted).await)
+        let repair_results =
+            join_all(repairs.into_iter().map(|repair| self.apply_repair_step(repair))).await;
+        repair_results.into_iter().collect::<Result<(), _>>()?;
+
+        // Delete the failed pods before creating pods. Otherwise, a new pod that the API server
+        // rejects would keep the failed pods from being replaced.
+        let failed_pods_result = self.pods.delete(&failed_pods).await;
+        create_in_batches(pods_to_create, |(ordinal, revision)| {
+            self.create_pod_with_claims(ordinal, revision)
+        })
+        .await?;
+        let delete_result = self.pods.delete(&pods_to_delete).await;
+        failed_pods_result.and(delete_result)
     }
 
-    async fn repair(&self, step: Step) -> Result<(), Error> {
+    async fn apply_repair_step(&self, step: PlanStep) -> Result<(), Error> {
         match step {
-            Step::Claim(ordinal) => self.create_claims(ordinal).await.map(drop),
-            Step::Label(ordinal, pod) => self.label(ordinal, &pod).await,
-            Step::Own(claim, owners) => {
+            PlanStep::CreateClaims(ordinal) => self.create_missing_claims(ordinal).await.map(drop),
+            PlanStep::RestoreLabels(ordinal, pod) => {
+                self.restore_identity_labels(ordinal, &pod).await
+            }
+            PlanStep::SetClaimOwners(claim, owners) => {
                 let api = self.controller.context.api_in(&self.key.namespace);
                 if let Some(patched) = patch_owners(&api, &*claim, owners).await? {
-                    self.controller.claims.wrote(self.key, &patched.metadata);
+                    self.controller.claim_expectations.expect_write(self.key, &patched.metadata);
                 }
                 Ok(())
             }
-            Step::Create(..) | Step::Replace(..) | Step::Delete(_) => Ok(()),
+            PlanStep::CreatePod(..) | PlanStep::DeleteFailedPod(..) | PlanStep::DeletePod(_) => {
+                Ok(())
+            }
         }
     }
 
     /// Creates the pod of an ordinal, after its claims.
-    async fn create(&self, ordinal: i32, revision: String) -> Result<Made, Error> {
-        if self.create_claims(ordinal).await? == Made::Nothing {
-            return Ok(Made::Nothing);
+    async fn create_pod_with_claims(
+        &self,
+        ordinal: i32,
+        revision: String,
+    ) -> Result<CreateOutcome, Error> {
+        if self.create_missing_claims(ordinal).await? == CreateOutcome::NamespaceTerminating {
+            return Ok(CreateOutcome::NamespaceTerminating);
         }
-        let restored: PodTemplateSpec;
-        let template = if revision == meta::name(&self.current.metadata) {
-            let invalid = || Error::Invalid(format!("revision {revision} has no pod template"));
-            restored = template_of(self.current).ok_or_else(invalid)?;
-            &restored
+        let stored_template: PodTemplateSpec;
+        let template = if revision == meta::name(&self.current_revision.metadata) {
+            let missing_template_error =
+                || Error::Invalid(format!("revision {revision} has no pod template"));
+            stored_template =
+                revision_pod_template(self.current_revision).ok_or_else(missing_template_error)?;
+            &stored_template
         } else {
             &self.spec.template
         };
-        self.pods.create_one(new_pod(self.set, self.spec, template, &revision, ordinal)).await
+        self.pods.create_one(build_pod(self.set, self.spec, template, &revision, ordinal)).await
     }
 
     /// Creates the missing claims of an ordinal.
-    async fn create_claims(&self, ordinal: i32) -> Result<Made, Error> {
+    async fn create_missing_claims(&self, ordinal: i32) -> Result<CreateOutcome, Error> {
         let pod = pod_name(&self.key.name, ordinal);
         for template in claim_templates(self.set) {
             let name = claim_name(&self.key.name, template, ordinal);
-            let known = &self.controller.context.caches.claims;
-            if let Some(known) = known.get(&Key::new(&self.key.namespace, &name)) {
-                if meta::is_deleting(&known.metadata) {
+            let claim_cache = &self.controller.context.caches.claims;
+            if let Some(existing_claim) = claim_cache.get(&Key::new(&self.key.namespace, &name)) {
+                if meta::is_deleting(&existing_claim.metadata) {
                     let error = format!("pvc {name} is being deleted");
-                    self.pods.record(Action::Create, &pod, Some(&error));
+                    self.pods.record_pod_action(PodAction::Create, &pod, Some(&error));
                     return Err(Error::Unfinished(error));
                 }
-                if has_other_controller(self.set, &pod, &known) {
+                if has_conflicting_controller(self.set, &pod, &existing_claim) {
                     let message = format!(
                         "PersistentVolumeClaim {name} has a conflicting OwnerReference that acts \
                          as a managing controller, the retention policy is ignored for this claim"
                     );
-                    self.pods.report(Warning, "ConflictingController", message);
+                    self.pods.record_owner_event(Warning, "ConflictingController", message);
                 }
                 continue;
             }
-            if self.create_claim(&pod, &new_claim(self.set, template, ordinal)).await?
-                == Made::Nothing
-            {
-                return Ok(Made::Nothing);
+            let claim = build_claim(self.set, template, ordinal);
+            if self.create_claim(&pod, &claim).await? == CreateOutcome::NamespaceTerminating {
+                return Ok(CreateOutcome::NamespaceTerminating);
             }
         }
-        Ok(Made::Object)
+        Ok(CreateOutcome::Exists)
     }
 
-    async fn create_claim(&self, pod: &str, claim: &PersistentVolumeClaim) -> Result<Made, Error> {
+    async fn create_claim(
+        &self,
+        pod: &str,
+        claim: &PersistentVolumeClaim,
+    ) -> Result<CreateOutcome, Error> {
         let set = &self.key.name;
         let name = meta::name(&claim.metadata);
         let api = self.controller.context.api_in::<PersistentVolumeClaim>(&self.key.namespace);
         match api.create(&PostParams::default(), claim).await {
             Ok(created) => {
-                self.controller.claims.wrote(self.key, &created.metadata);
+                self.controller.claim_expectations.expect_write(self.key, &created.metadata);
                 let message = format!("Create Claim {name} Pod {pod} in StatefulSet {set} success");
-                self.pods.report(Normal, reasons::SUCCESSFUL_CREATE, message);
-                Ok(Made::Object)
+                self.pods.record_owner_event(Normal, reasons::SUCCESSFUL_CREATE, message);
+                Ok(CreateOutcome::Exists)
             }
             // The cache lags behind.
-            Err(err) if is_already_exists(&err) => Ok(Made::Object),
-            Err(err) if is_namespace_terminating(&err) => Ok(Made::Nothing),
+            Err(err) if is_already_exists(&err) => Ok(CreateOutcome::Exists),
+            Err(err) if is_namespace_terminating(&err) => Ok(CreateOutcome::NamespaceTerminating),
             Err(err) => {
                 let error = chain(&err);
                 let message = format!(
                     "Create Claim {name} for Pod {pod} in StatefulSet {set} failed error: {error}"
                 );
-                self.pods.report(Warning, reasons::FAILED_CREATE, message);
+                self.pods.record_owner_event(Warning, reasons::FAILED_CREATE, message);
                 let error = format!("failed to create PVC {name}: {error}");
-                self.pods.record(Action::Create, pod, Some(&error));
+                self.pods.record_pod_action(PodAction::Create, pod, Some(&error));
                 Err(err).doing(|| format!("create claim {}/{name}", self.key.namespace))
             }
         }
     }
 
     /// Gives a pod its identity labels back.
-    async fn label(&self, ordinal: i32, pod: &Pod) -> Result<(), Error> {
+    async fn restore_identity_labels(&self, ordinal: i32, pod: &Pod) -> Result<(), Error> {
         let name = meta::name(&pod.metadata);
         let labels: BTreeMap<String, String> = identity_labels(name, ordinal).into_iter().collect();
         let patch = json!({ "metadata": { "uid": pod.metadata.uid, "labels": labels } });
         let api = self.controller.context.api_in::<Pod>(&self.key.namespace);
         let patched = api.patch(name, &PatchParams::default(), &Patch::Merge(&patch)).await;
         let error = patched.as_ref().err().map(|err| chain(err));
-        self.pods.record(Action::Update, name, error.as_deref());
+        self.pods.record_pod_action(PodAction::Update, name, error.as_deref());
         let patched = patched.doing(|| format!("label pod {}/{name}", self.key.namespace))?;
-        self.controller.pods.expectations.wrote(self.key, &patched.metadata);
+        self.controller.pods.expectations.expect_write(self.key, &patched.metadata);
         Ok(())
     }
 }
 
-impl Versioned for StatefulSet {
+impl RevisionedWorkload for StatefulSet {
     const HASH_LABEL: &'static str = "controller.kubernetes.io/hash";
     /// Pods have the name of their revision in a label.
-    const LONGEST_NAME: usize = meta::LONGEST_LABEL;
+    const MAX_REVISION_NAME_LENGTH: usize = meta::LONGEST_LABEL;
 
     fn template(&self) -> Option<&PodTemplateSpec> {
         self.spec.as_ref().map(|spec| &spec.template)
@@ -386,35 +446,40 @@ impl Versioned for StatefulSet {
 }
 
 /// Whether the set adopts the pod if it has no controller.
-fn selects(set: &StatefulSet, pod: &Pod) -> bool {
+fn would_adopt_pod(set: &StatefulSet, pod: &Pod) -> bool {
     let selector = set.spec.as_ref().and_then(|spec| meta::selector(&spec.selector).ok());
-    ordinal_of(meta::name(&set.metadata), meta::name(&pod.metadata)).is_some()
+    ordinal_in_pod_name(meta::name(&set.metadata), meta::name(&pod.metadata)).is_some()
         && selector.is_some_and(|selector| meta::selects(&selector, &pod.metadata))
 }
 
 /// The sets that have a template for a claim of this name.
-fn owners_of(sets: &Cache<StatefulSet>, claim: &PersistentVolumeClaim) -> Vec<Key> {
+fn stateful_sets_for_claim(sets: &Cache<StatefulSet>, claim: &PersistentVolumeClaim) -> Vec<Key> {
     let namespace = meta::namespace(&claim.metadata);
     let name = meta::name(&claim.metadata);
-    let keys = possible_owners(name).map(|set| Key::new(namespace, set));
-    keys.filter(|key| {
-        let set = sets.get(key);
-        set.is_some_and(|set| {
-            let ordinal = split(name).map(|(_, ordinal)| ordinal).unwrap_or_default();
-            let mut templates = claim_templates(&set).iter();
-            templates.any(|template| claim_name(&key.name, template, ordinal) == name)
-        })
-    })
-    .collect()
+    let ordinal = split_off_ordinal(name).map_or(0, |(_, ordinal)| ordinal);
+    let mut keys = Vec::new();
+    for set_name in possible_set_names(name) {
+        let key = Key::new(namespace, set_name);
+        let Some(set) = sets.get(&key) else { continue };
+        let has_matching_template = claim_templates(&set)
+            .iter()
+            .any(|template| claim_name(&key.name, template, ordinal) == name);
+        if has_matching_template {
+            keys.push(key);
+        }
+    }
+    keys
 }
 
-fn wording(action: Action, pod: &str, set: &str, error: Option<&str>) -> String {
+fn pod_event_message(action: PodAction, pod: &str, set: &str, error: Option<&str>) -> String {
     let verb = match action {
-        Action::Create => "Create",
-        Action::Update => "Update",
-        Action::Delete => "Delete",
+        PodAction::Create => "Create",
+        PodAction::Update => "Update",
+        PodAction::Delete => "Delete",
     };
-    let result =
-        error.map_or_else(|| "successful".to_owned(), |error| format!("failed error: {error}"));
+    let result = match error {
+        None => "successful".to_owned(),
+        Some(error) => format!("failed error: {error}"),
+    };
     format!("{verb} Pod {pod} in StatefulSet {set} {result}")
 }

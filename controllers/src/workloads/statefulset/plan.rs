@@ -28,134 +28,153 @@ use k8s_openapi::api::apps::v1::{
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 
-use super::identity::{claim_name, claim_templates, has_identity, pod_name};
-use super::retention::{is_stale, plan_owners};
+use super::identity::{claim_name, claim_templates, has_identity_labels, pod_name};
+use super::retention::{is_owned_by_previous_pod, plan_claim_owner_references};
 use super::stuck::{cannot_start, has_never_run, is_crashing};
 use crate::framework::meta;
 use crate::framework::pods::{self, Availability};
-use crate::workloads::deployment::{Rounding, scaled};
-use crate::workloads::pod_control::BURST;
+use crate::workloads::deployment::{Rounding, resolve_int_or_percent};
+use crate::workloads::pod_control::MAX_PODS_PER_PASS;
 use crate::workloads::revisions::REVISION_LABEL;
 
 /// The observed state of a set.
-pub(super) struct View<'a> {
+pub(super) struct ObservedState<'a> {
     pub(super) set: &'a StatefulSet,
     pub(super) spec: &'a StatefulSetSpec,
     /// Name of the revision from which the pods below the partition are made.
-    pub(super) current: &'a str,
+    pub(super) current_revision: &'a str,
     /// Name of the revision with the set's template.
-    pub(super) update: &'a str,
+    pub(super) update_revision: &'a str,
     /// The set's pods by ordinal.
     pub(super) pods: &'a BTreeMap<i32, Arc<Pod>>,
     /// Looks up a claim by name.
-    pub(super) claim: &'a (dyn Fn(&str) -> Option<Arc<PersistentVolumeClaim>> + Sync),
+    pub(super) find_claim: &'a (dyn Fn(&str) -> Option<Arc<PersistentVolumeClaim>> + Sync),
     /// Remaining back-off of a failed pod.
-    pub(super) rest: &'a (dyn Fn(i32) -> Option<Duration> + Sync),
+    pub(super) remaining_back_off: &'a (dyn Fn(i32) -> Option<Duration> + Sync),
     pub(super) now: Timestamp,
 }
 
 #[derive(Debug, Clone, PartialEq)]
-pub(super) enum Step {
+pub(super) enum PlanStep {
     /// Create the pod of this ordinal from the revision of this name, after its claims.
-    Create(i32, String),
+    CreatePod(i32, String),
     /// Create the missing claims of an ordinal whose pod is pending.
-    Claim(i32),
+    CreateClaims(i32),
     /// Give the pod of this ordinal its identity labels back.
-    Label(i32, Arc<Pod>),
+    RestoreLabels(i32, Arc<Pod>),
     /// Set the owners of a claim.
-    Own(Arc<PersistentVolumeClaim>, Vec<OwnerReference>),
+    SetClaimOwners(Arc<PersistentVolumeClaim>, Vec<OwnerReference>),
     /// Delete the failed pod of this ordinal, which the next pass replaces.
-    Replace(i32, Arc<Pod>),
+    DeleteFailedPod(i32, Arc<Pod>),
     /// Delete a pod that is surplus or outdated.
-    Delete(Arc<Pod>),
+    DeletePod(Arc<Pod>),
 }
 
 /// The next writes, and the time until another pass is needed without an event.
 #[derive(Debug, Default, PartialEq)]
-pub(super) struct Plan {
-    pub(super) steps: Vec<Step>,
-    pub(super) next: Option<Duration>,
+pub(super) struct StatefulSetPlan {
+    pub(super) steps: Vec<PlanStep>,
+    pub(super) next_pass_in: Option<Duration>,
 }
 
 /// Plans the next writes.
-pub(super) fn plan(view: &View<'_>) -> Plan {
-    let mut plan = Plan::default();
+pub(super) fn plan_stateful_set(view: &ObservedState<'_>) -> StatefulSetPlan {
+    let mut plan = StatefulSetPlan::default();
     // This waits for nothing: a pod that was surplus a moment ago still owns its claims,
     // and would take them with it.
-    for (ordinal, pod) in view.pods.range(view.ordinals()) {
-        plan.own_claims(view, *ordinal, pod);
+    for (ordinal, pod) in view.pods.range(view.desired_ordinals()) {
+        plan.plan_claim_owners(view, *ordinal, pod);
     }
-    if plan.complete(view) && plan.scale_down(view) && view.rolling_update().is_some() {
-        plan.update(view);
+
+    // Each stage returns whether the next stage may run in this pass.
+    if !plan.plan_desired_pods(view) {
+        return plan;
+    }
+    if !plan.plan_scale_down(view) {
+        return plan;
+    }
+    if view.rolling_update_settings().is_some() {
+        plan.plan_rolling_update(view);
     }
     plan
 }
 
-impl View<'_> {
+impl ObservedState<'_> {
     fn is_ordered(&self) -> bool {
         self.spec.pod_management_policy.as_deref() != Some("Parallel")
     }
 
     /// The ordinals that the set wants.
-    fn ordinals(&self) -> Range<i32> {
+    fn desired_ordinals(&self) -> Range<i32> {
         let first = self.spec.ordinals.as_ref().and_then(|ordinals| ordinals.start).unwrap_or(0);
         first..first.saturating_add(self.spec.replicas.unwrap_or(1))
     }
 
     /// Settings of rolling updates; `None` if the user deletes outdated pods.
-    fn rolling_update(&self) -> Option<RollingUpdateStatefulSetStrategy> {
+    fn rolling_update_settings(&self) -> Option<RollingUpdateStatefulSetStrategy> {
         let strategy = self.spec.update_strategy.as_ref();
-        let is_manual = strategy.and_then(|strategy| strategy.type_.as_deref()) == Some("OnDelete");
-        let rolling = strategy.and_then(|strategy| strategy.rolling_update.clone());
-        (!is_manual).then(|| rolling.unwrap_or_default())
+        if strategy.and_then(|strategy| strategy.type_.as_deref()) == Some("OnDelete") {
+            return None;
+        }
+        let settings = strategy.and_then(|strategy| strategy.rolling_update.clone());
+        Some(settings.unwrap_or_default())
     }
 
     /// The ordinals that an update changes.
-    fn updated_ordinals(&self) -> Range<i32> {
-        let Range { start, end } = self.ordinals();
-        let partition = self.rolling_update().and_then(|rolling| rolling.partition).unwrap_or(0);
+    fn ordinals_to_update(&self) -> Range<i32> {
+        let Range { start, end } = self.desired_ordinals();
+        let partition =
+            self.rolling_update_settings().and_then(|rolling| rolling.partition).unwrap_or(0);
         start.saturating_add(partition).min(end)..end
     }
 
     /// Whether the update waits for a new pod and has not reached this ordinal. In a strategy
     /// that names no partition, such a pod comes back with its old template.
-    fn spares(&self, ordinal: i32) -> bool {
+    fn is_recreated_with_old_template(&self, ordinal: i32) -> bool {
         let has_no_partition = self.spec.update_strategy.as_ref().is_some_and(|strategy| {
             strategy.type_.as_deref() == Some("RollingUpdate") && strategy.rolling_update.is_none()
         });
-        let mut above = self.pods.range(ordinal..self.ordinals().end).map(|(_, pod)| pod);
-        has_no_partition
-            && above.next().is_some_and(|pod| revision_of(pod) == self.current)
-            && above.any(|pod| !self.is_outdated(pod) && !self.is_available(pod))
+        if !has_no_partition {
+            return false;
+        }
+        let mut higher_pods =
+            self.pods.range(ordinal..self.desired_ordinals().end).map(|(_, pod)| pod);
+        let is_next_pod_old =
+            higher_pods.next().is_some_and(|pod| pod_revision_name(pod) == self.current_revision);
+        is_next_pod_old && higher_pods.any(|pod| !self.is_outdated(pod) && !self.is_available(pod))
     }
 
     /// Whether an ordered set replaces this pod instead of waiting for it, as after a mistyped
     /// image. A pod that has never run has nothing to lose.
-    fn gives_up_on(&self, ordinal: i32, pod: &Pod) -> bool {
-        // A pod of the current revision may only be slow, so it waits for its turn, unless its
-        // status shows an error.
-        let has_turn = || {
-            let mut above = self.pods.range(ordinal + 1..self.ordinals().end);
-            above.all(|(_, pod)| !self.is_outdated(pod) && self.is_available(pod))
-        };
-        self.is_ordered()
+    fn should_replace_stuck_pod(&self, ordinal: i32, pod: &Pod) -> bool {
+        let is_candidate = self.is_ordered()
             && self.is_outdated(pod)
             && has_never_run(pod)
-            && self.rolling_update().is_some()
-            && self.updated_ordinals().contains(&ordinal)
-            && (revision_of(pod) != self.current
-                || has_turn()
-                || self.update_may_help(ordinal, pod))
+            && self.rolling_update_settings().is_some()
+            && self.ordinals_to_update().contains(&ordinal);
+        if !is_candidate {
+            return false;
+        }
+        // The pod comes from an update that the user has undone or corrected.
+        if pod_revision_name(pod) != self.current_revision {
+            return true;
+        }
+        // A pod of the current revision may only be slow. So it is replaced only when the update
+        // has reached its ordinal, or if its status shows an error.
+        let mut higher_pods = self.pods.range(ordinal + 1..self.desired_ordinals().end);
+        let has_update_reached_pod =
+            higher_pods.all(|(_, higher)| !self.is_outdated(higher) && self.is_available(higher));
+        has_update_reached_pod || self.may_start_with_new_template(ordinal, pod)
     }
 
     /// Whether this pod cannot start, and a pod with the new template might.
-    fn update_may_help(&self, ordinal: i32, pod: &Pod) -> bool {
+    fn may_start_with_new_template(&self, ordinal: i32, pod: &Pod) -> bool {
         // While an updated pod has not started either, the new template may be the broken one.
-        let mut others = self.pods.range(self.ordinals()).map(|(_, other)| other);
+        let mut others = self.pods.range(self.desired_ordinals()).map(|(_, other)| other);
         let is_update_in_doubt =
             others.any(|other| !self.is_outdated(other) && has_never_run(other));
         // A pod that comes back with its old template would be deleted again and again.
-        let keeps_old_template = self.spares(ordinal + 1);
+        let keeps_old_template = self.is_recreated_with_old_template(ordinal + 1);
         cannot_start(pod, self.spec.template.spec.as_ref())
             && !is_update_in_doubt
             && !keeps_old_template
@@ -163,23 +182,23 @@ impl View<'_> {
 
     /// Whether the unavailable ordinal `ahead` delays the replacement of `pod`, which is outdated
     /// and unready.
-    fn delays(&self, ahead: i32, pod: &Pod) -> bool {
+    fn delays_replacement(&self, ahead: i32, pod: &Pod) -> bool {
         let Some(other) = self.pods.get(&ahead) else { return true };
         if !pods::is_active(other) {
             return true;
         }
         // The user has given up the template of a failed update, by a rollback or a correction.
-        let is_abandoned = revision_of(pod) != self.current;
+        let is_abandoned = pod_revision_name(pod) != self.current_revision;
         let is_broken = is_crashing(pod) || cannot_start(pod, self.spec.template.spec.as_ref());
         let needs_repair = is_abandoned && is_broken;
         if self.is_outdated(other) {
             // A pod that the failed update never reached may be unready only because it needs `pod`.
-            let was_never_reached = revision_of(other) == self.current;
+            let was_never_reached = pod_revision_name(other) == self.current_revision;
             return !(needs_repair && was_never_reached);
         }
         // The other pod has the right template, and may also be unready only because it needs `pod`.
         // If it is newer than `pod`, it may instead be a replacement that is still starting.
-        let is_rollback = self.current == self.update;
+        let is_rollback = self.current_revision == self.update_revision;
         let is_newer = other.metadata.creation_timestamp > pod.metadata.creation_timestamp;
         let was_never_reached = is_rollback && !is_newer;
         !(was_never_reached || needs_repair)
@@ -189,113 +208,129 @@ impl View<'_> {
         if meta::is_deleting(&pod.metadata) {
             return Availability::Unready;
         }
-        pods::availability(pod, self.min_ready(), self.now)
+        pods::availability(pod, self.min_ready_duration(), self.now)
     }
 
     fn is_available(&self, pod: &Pod) -> bool {
         self.availability(pod) == Availability::Available
     }
 
-    fn min_ready(&self) -> Duration {
+    fn min_ready_duration(&self) -> Duration {
         meta::seconds(self.spec.min_ready_seconds.unwrap_or(0))
     }
 
     fn is_outdated(&self, pod: &Pod) -> bool {
-        revision_of(pod) != self.update
+        pod_revision_name(pod) != self.update_revision
     }
 }
 
 /// Name of the revision from which the pod was made.
-pub(super) fn revision_of(pod: &Pod) -> &str {
+pub(super) fn pod_revision_name(pod: &Pod) -> &str {
     meta::label(&pod.metadata, REVISION_LABEL).unwrap_or_default()
 }
 
-impl Plan {
+impl StatefulSetPlan {
     /// Creates and repairs the pods that the set wants. Returns whether to go on with
     /// surplus and outdated ones.
-    fn complete(&mut self, view: &View<'_>) -> bool {
-        for ordinal in view.ordinals() {
-            let is_settled = match view.pods.get(&ordinal) {
-                None => self.create(view, ordinal),
-                Some(pod) => self.keep(view, ordinal, pod),
+    fn plan_desired_pods(&mut self, view: &ObservedState<'_>) -> bool {
+        for ordinal in view.desired_ordinals() {
+            let is_available = match view.pods.get(&ordinal) {
+                None => {
+                    self.plan_create_pod(view, ordinal);
+                    false
+                }
+                Some(pod) => self.plan_existing_pod(view, ordinal, pod),
             };
-            if (view.is_ordered() && !is_settled) || self.steps.len() >= BURST {
+            let must_wait_for_pod = view.is_ordered() && !is_available;
+            let is_plan_full = self.steps.len() >= MAX_PODS_PER_PASS;
+            if must_wait_for_pod || is_plan_full {
                 return false;
             }
         }
         true
     }
 
-    fn create(&mut self, view: &View<'_>, ordinal: i32) -> bool {
-        let set = meta::name(&view.set.metadata);
-        let name = pod_name(set, ordinal);
-        let is_blocked = claim_templates(view.set).iter().any(|template| {
-            let claim = (view.claim)(&claim_name(set, template, ordinal));
-            claim.is_some_and(|claim| is_stale(view.set, &name, &claim))
+    /// Plans to create the pod with this `ordinal`, unless one of its claims is about to be
+    /// deleted together with the previous pod.
+    fn plan_create_pod(&mut self, view: &ObservedState<'_>, ordinal: i32) {
+        let set_name = meta::name(&view.set.metadata);
+        let name = pod_name(set_name, ordinal);
+        let has_stale_claim = claim_templates(view.set).iter().any(|template| {
+            let claim = (view.find_claim)(&claim_name(set_name, template, ordinal));
+            claim.is_some_and(|claim| is_owned_by_previous_pod(view.set, &name, &claim))
         });
-        if !is_blocked {
-            let is_updated = view.updated_ordinals().contains(&ordinal) && !view.spares(ordinal);
-            let revision = if is_updated { view.update } else { view.current };
-            self.steps.push(Step::Create(ordinal, revision.to_owned()));
+        if has_stale_claim {
+            return;
         }
-        false
+        let gets_new_template = view.ordinals_to_update().contains(&ordinal)
+            && !view.is_recreated_with_old_template(ordinal);
+        let revision = if gets_new_template { view.update_revision } else { view.current_revision };
+        self.steps.push(PlanStep::CreatePod(ordinal, revision.to_owned()));
     }
 
     /// Repairs an existing pod. Returns whether it is available.
-    fn keep(&mut self, view: &View<'_>, ordinal: i32, pod: &Arc<Pod>) -> bool {
+    fn plan_existing_pod(
+        &mut self,
+        view: &ObservedState<'_>,
+        ordinal: i32,
+        pod: &Arc<Pod>,
+    ) -> bool {
         if meta::is_deleting(&pod.metadata) {
             return false;
         }
         if pods::is_terminal(pod) {
-            match (view.rest)(ordinal) {
-                Some(rest) => self.wake_after(rest),
-                None => self.steps.push(Step::Replace(ordinal, Arc::clone(pod))),
+            match (view.remaining_back_off)(ordinal) {
+                Some(back_off) => self.request_pass_after(back_off),
+                None => self.steps.push(PlanStep::DeleteFailedPod(ordinal, Arc::clone(pod))),
             }
             return false;
         }
-        if view.gives_up_on(ordinal, pod) {
-            self.steps.push(Step::Delete(Arc::clone(pod)));
+        if view.should_replace_stuck_pod(ordinal, pod) {
+            self.steps.push(PlanStep::DeletePod(Arc::clone(pod)));
             return false;
         }
-        let set = meta::name(&view.set.metadata);
+        let set_name = meta::name(&view.set.metadata);
         let lacks_claim = || {
             let mut templates = claim_templates(view.set).iter();
-            templates.any(|template| (view.claim)(&claim_name(set, template, ordinal)).is_none())
+            templates.any(|template| {
+                (view.find_claim)(&claim_name(set_name, template, ordinal)).is_none()
+            })
         };
         if pods::phase(pod) == "Pending" && lacks_claim() {
-            self.steps.push(Step::Claim(ordinal));
+            self.steps.push(PlanStep::CreateClaims(ordinal));
         }
-        if !has_identity(pod, ordinal) {
-            self.steps.push(Step::Label(ordinal, Arc::clone(pod)));
+        if !has_identity_labels(pod, ordinal) {
+            self.steps.push(PlanStep::RestoreLabels(ordinal, Arc::clone(pod)));
         }
         view.is_available(pod)
     }
 
     /// Deletes the pods that the set no longer wants. Returns whether to go on with
     /// outdated ones.
-    fn scale_down(&mut self, view: &View<'_>) -> bool {
+    fn plan_scale_down(&mut self, view: &ObservedState<'_>) -> bool {
         let surplus: Vec<(i32, &Arc<Pod>)> = view
             .pods
             .iter()
-            .filter(|(ordinal, _)| !view.ordinals().contains(ordinal))
+            .filter(|(ordinal, _)| !view.desired_ordinals().contains(ordinal))
             .map(|(ordinal, pod)| (*ordinal, pod))
             .collect();
         for (ordinal, pod) in &surplus {
-            self.own_claims(view, *ordinal, pod);
+            self.plan_claim_owners(view, *ordinal, pod);
         }
         // An ordered set waits for unavailable pods, except for the lowest one: the
         // others may need all that are left. A pod that has ended would never come back.
-        let is_awaited = |pod: &Pod| !view.is_available(pod) && !pods::is_terminal(pod);
-        let first_awaited = surplus.iter().find(|(_, pod)| is_awaited(pod));
-        let first_awaited = first_awaited.map(|(ordinal, _)| *ordinal);
+        let may_become_available = |pod: &Pod| !view.is_available(pod) && !pods::is_terminal(pod);
+        let lowest_unavailable = surplus.iter().find(|(_, pod)| may_become_available(pod));
+        let lowest_unavailable_ordinal = lowest_unavailable.map(|(ordinal, _)| *ordinal);
         for (ordinal, pod) in surplus.iter().rev() {
             let is_deleting = meta::is_deleting(&pod.metadata);
-            let waits = is_awaited(pod) && first_awaited != Some(*ordinal);
-            if view.is_ordered() && (is_deleting || waits) {
+            let must_wait =
+                may_become_available(pod) && lowest_unavailable_ordinal != Some(*ordinal);
+            if view.is_ordered() && (is_deleting || must_wait) {
                 return false;
             }
             if !is_deleting {
-                self.steps.push(Step::Delete(Arc::clone(pod)));
+                self.steps.push(PlanStep::DeletePod(Arc::clone(pod)));
             }
             if view.is_ordered() {
                 return false;
@@ -305,76 +340,113 @@ impl Plan {
     }
 
     /// Deletes outdated pods for their successors.
-    fn update(&mut self, view: &View<'_>) {
-        let ordinals = view.updated_ordinals();
-        let wanted = view.ordinals().len();
-        let unavailable = view.rolling_update().and_then(|rolling| rolling.max_unavailable);
-        let bound = unavailable.map_or(1, |bound| {
-            scaled(&bound, i32::try_from(wanted).unwrap_or(i32::MAX), Rounding::Down).max(1)
-        });
-        let bound = usize::try_from(bound).unwrap_or(1);
-        // All ordinals count, with or without a pod, and below the partition too.
-        let (available, mut unavailable): (Vec<i32>, Vec<i32>) = (view.ordinals().rev())
-            .partition(|ordinal| view.pods.get(ordinal).is_some_and(|pod| view.is_available(pod)));
-        let outdated = |ordinal: &i32| {
-            let pod = view.pods.get(ordinal).filter(|_| ordinals.contains(ordinal));
-            pod.filter(|pod| view.is_outdated(pod) && pods::is_active(pod))
+    fn plan_rolling_update(&mut self, view: &ObservedState<'_>) {
+        let ordinals_to_update = view.ordinals_to_update();
+        let desired_replicas = i32::try_from(view.desired_ordinals().len()).unwrap_or(i32::MAX);
+        let configured_limit =
+            view.rolling_update_settings().and_then(|settings| settings.max_unavailable);
+        let max_unavailable = match configured_limit {
+            Some(limit) => resolve_int_or_percent(&limit, desired_replicas, Rounding::Down).max(1),
+            None => 1,
         };
-        // A replaced pod keeps its turn until its successor is available. In a rollback the
-        // highest ordinals go first: the update may never have touched the lower ones.
-        if view.current != view.update {
-            let is_untouched = |pod: &Arc<Pod>| view.is_outdated(pod) && pods::is_active(pod);
-            unavailable.sort_by_key(|ordinal| view.pods.get(ordinal).is_some_and(is_untouched));
+        let max_unavailable = usize::try_from(max_unavailable).unwrap_or(1);
+
+        // Every desired ordinal counts against the limit, even if it has no pod or is below the
+        // partition. Both lists begin with the highest ordinal.
+        let has_available_pod =
+            |ordinal: &i32| view.pods.get(ordinal).is_some_and(|pod| view.is_available(pod));
+        let (available, mut unavailable): (Vec<i32>, Vec<i32>) =
+            view.desired_ordinals().rev().partition(has_available_pod);
+
+        // An ordinal whose pod is already being replaced stays in front until its new pod is
+        // available. A rollback keeps the highest ordinals in front instead, because the update
+        // may never have reached the lower ordinals.
+        if view.current_revision != view.update_revision {
+            let is_not_replaced_yet =
+                |pod: &Arc<Pod>| view.is_outdated(pod) && pods::is_active(pod);
+            unavailable
+                .sort_by_key(|ordinal| view.pods.get(ordinal).is_some_and(is_not_replaced_yet));
         }
-        // A pod that is ready serves, even before `minReadySeconds` have passed.
-        let idle = unavailable.iter().enumerate().filter_map(|(position, ordinal)| {
-            let pod = outdated(ordinal)?;
-            let delaying = unavailable[..position].iter().filter(|ahead| view.delays(**ahead, pod));
-            let has_turn = delaying.take(bound).count() < bound;
-            (has_turn && view.availability(pod) == Availability::Unready).then_some(pod)
-        });
-        let spare = bound.saturating_sub(unavailable.len());
-        let chosen = idle.chain(available.iter().filter_map(outdated).take(spare));
-        self.steps.extend(chosen.map(|pod| Step::Delete(Arc::clone(pod))));
+
+        let outdated_pod = |ordinal: &i32| {
+            if !ordinals_to_update.contains(ordinal) {
+                return None;
+            }
+            view.pods.get(ordinal).filter(|pod| view.is_outdated(pod) && pods::is_active(pod))
+        };
+
+        // First delete the outdated pods that are unready, unless too many ordinals are ahead.
+        for (position, ordinal) in unavailable.iter().enumerate() {
+            let Some(pod) = outdated_pod(ordinal) else { continue };
+            let delaying_ordinals = unavailable[..position]
+                .iter()
+                .filter(|ahead| view.delays_replacement(**ahead, pod));
+            let is_within_limit = delaying_ordinals.take(max_unavailable).count() < max_unavailable;
+            // A ready pod already serves requests, even before its `minReadySeconds` have passed.
+            let is_unready = view.availability(pod) == Availability::Unready;
+            if is_within_limit && is_unready {
+                self.steps.push(PlanStep::DeletePod(Arc::clone(pod)));
+            }
+        }
+
+        // Then delete as many available outdated pods as the limit still allows.
+        let allowed_deletions = max_unavailable.saturating_sub(unavailable.len());
+        for pod in available.iter().filter_map(outdated_pod).take(allowed_deletions) {
+            self.steps.push(PlanStep::DeletePod(Arc::clone(pod)));
+        }
     }
 
-    fn own_claims(&mut self, view: &View<'_>, ordinal: i32, pod: &Pod) {
-        let set = meta::name(&view.set.metadata);
-        let is_surplus = !view.ordinals().contains(&ordinal);
+    fn plan_claim_owners(&mut self, view: &ObservedState<'_>, ordinal: i32, pod: &Pod) {
+        let set_name = meta::name(&view.set.metadata);
+        let is_surplus = !view.desired_ordinals().contains(&ordinal);
         for template in claim_templates(view.set) {
-            let Some(claim) = (view.claim)(&claim_name(set, template, ordinal)) else { continue };
-            if let Some(owners) = plan_owners(view.set, pod, is_surplus, &claim) {
-                self.steps.push(Step::Own(claim, owners));
+            let Some(claim) = (view.find_claim)(&claim_name(set_name, template, ordinal)) else {
+                continue;
+            };
+            if let Some(owners) = plan_claim_owner_references(view.set, pod, is_surplus, &claim) {
+                self.steps.push(PlanStep::SetClaimOwners(claim, owners));
             }
         }
     }
 
-    fn wake_after(&mut self, delay: Duration) {
-        self.next = Some(self.next.map_or(delay, |known| known.min(delay)));
+    fn request_pass_after(&mut self, delay: Duration) {
+        self.next_pass_in = Some(self.next_pass_in.map_or(delay, |earlier| earlier.min(delay)));
     }
 }
 
 /// The status that follows from the pods, and the time until it changes without an
 /// event.
-pub(super) fn plan_status(view: &View<'_>) -> (StatefulSetStatus, Option<Duration>) {
-    let known = view.set.status.as_ref();
-    let [mut replicas, mut ready, mut available, mut current, mut updated] = [0_i32; 5];
-    let count = |counter: &mut i32, counts: bool| {
-        *counter = counter.saturating_add(i32::from(counts));
+pub(super) fn plan_status(view: &ObservedState<'_>) -> (StatefulSetStatus, Option<Duration>) {
+    let stored_status = view.set.status.as_ref();
+    let mut replicas = 0_i32;
+    let mut ready = 0_i32;
+    let mut available = 0_i32;
+    let mut current = 0_i32;
+    let mut updated = 0_i32;
+    let increment_if = |counter: &mut i32, condition: bool| {
+        *counter = counter.saturating_add(i32::from(condition));
     };
-    let mut next: Option<Duration> = None;
+    let mut next_change_in: Option<Duration> = None;
     for pod in view.pods.values() {
         let is_running = pods::phase(pod) == "Running";
-        let is_staying = !meta::is_deleting(&pod.metadata);
-        count(&mut replicas, true);
-        count(&mut ready, is_running && pods::is_ready(pod));
-        match pods::availability(pod, view.min_ready(), view.now) {
-            Availability::Available => count(&mut available, is_running),
-            Availability::In(wait) => next = Some(next.map_or(wait, |known| known.min(wait))),
+        let is_not_terminating = !meta::is_deleting(&pod.metadata);
+        increment_if(&mut replicas, true);
+        increment_if(&mut ready, is_running && pods::is_ready(pod));
+        match pods::availability(pod, view.min_ready_duration(), view.now) {
+            Availability::Available => increment_if(&mut available, is_running),
+            Availability::In(wait) => {
+                next_change_in = Some(next_change_in.map_or(wait, |earlier| earlier.min(wait)))
+            }
             Availability::Unready => {}
         }
-        count(&mut current, is_staying && revision_of(pod) == view.current);
-        count(&mut updated, is_staying && revision_of(pod) == view.update);
+        increment_if(
+            &mut current,
+            is_not_terminating && pod_revision_name(pod) == view.current_revision,
+        );
+        increment_if(
+            &mut updated,
+            is_not_terminating && pod_revision_name(pod) == view.update_revision,
+        );
     }
     let mut status = StatefulSetStatus {
         replicas,
@@ -382,17 +454,20 @@ pub(super) fn plan_status(view: &View<'_>) -> (StatefulSetStatus, Option<Duratio
         available_replicas: Some(available),
         current_replicas: Some(current),
         updated_replicas: Some(updated),
-        current_revision: Some(view.current.to_owned()),
-        update_revision: Some(view.update.to_owned()),
+        current_revision: Some(view.current_revision.to_owned()),
+        update_revision: Some(view.update_revision.to_owned()),
         observed_generation: view.set.metadata.generation,
-        collision_count: Some(known.and_then(|status| status.collision_count).unwrap_or(0)),
-        conditions: known.and_then(|status| status.conditions.clone()),
+        collision_count: Some(stored_status.and_then(|status| status.collision_count).unwrap_or(0)),
+        conditions: stored_status.and_then(|status| status.conditions.clone()),
     };
-    // The update is complete: the next one begins at this revision.
-    let wanted = view.spec.replicas.unwrap_or(1);
-    if view.rolling_update().is_some() && [replicas, ready, updated].iter().all(|n| *n == wanted) {
-        status.current_revision = Some(view.update.to_owned());
+
+    // When the rolling update is complete, the update revision becomes the current revision.
+    let desired = view.spec.replicas.unwrap_or(1);
+    let are_all_pods_updated_and_ready =
+        replicas == desired && ready == desired && updated == desired;
+    if view.rolling_update_settings().is_some() && are_all_pods_updated_and_ready {
+        status.current_revision = Some(view.update_revision.to_owned());
         status.current_replicas = Some(updated);
     }
-    (status, next)
+    (status, next_change_in)
 }

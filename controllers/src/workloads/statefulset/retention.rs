@@ -14,86 +14,106 @@ use crate::framework::meta;
 
 /// The owner references that a claim of `pod` should have; `None` when it has them.
 /// `is_surplus` says that the set no longer wants the pod.
-pub(super) fn plan_owners(
+pub(super) fn plan_claim_owner_references(
     set: &StatefulSet,
     pod: &Pod,
     is_surplus: bool,
     claim: &PersistentVolumeClaim,
 ) -> Option<Vec<OwnerReference>> {
-    let of_set = meta::controller_reference(set);
-    let of_pod = meta::controller_reference(pod);
+    let set_reference = meta::controller_reference(set);
+    let pod_reference = meta::controller_reference(pod);
     let observed = claim.metadata.owner_references.as_deref().unwrap_or_default();
-    let is_ours = |owner: &OwnerReference| names(owner, &of_set) || names(owner, &of_pod);
-    // An earlier set or pod of the same name: the garbage collector deletes the claim.
-    let is_stale = |owner: &OwnerReference| {
-        is_ours(owner) && ![&of_set.uid, &of_pod.uid].contains(&&owner.uid)
+    let refers_to_set_or_pod = |owner: &OwnerReference| {
+        has_same_kind_and_name(owner, &set_reference)
+            || has_same_kind_and_name(owner, &pod_reference)
     };
-    if observed.iter().any(is_stale) {
+
+    // If the claim belongs to an earlier StatefulSet or pod with the same name, leave the claim
+    // unchanged. The garbage collector will delete it.
+    let refers_to_predecessor = |owner: &OwnerReference| {
+        refers_to_set_or_pod(owner)
+            && owner.uid != set_reference.uid
+            && owner.uid != pod_reference.uid
+    };
+    if observed.iter().any(refers_to_predecessor) {
         return None;
     }
-    let desired = if has_other_controller(set, meta::name(&pod.metadata), claim) {
+
+    let desired_owner = if has_conflicting_controller(set, meta::name(&pod.metadata), claim) {
         None
+    } else if deletes_claims_when_scaled(set) && is_surplus {
+        Some(pod_reference.clone())
+    } else if deletes_claims_when_deleted(set) {
+        Some(set_reference.clone())
     } else {
-        match (deletes_when_scaled(set) && is_surplus, deletes_when_deleted(set)) {
-            (true, _) => Some(of_pod.clone()),
-            (false, true) => Some(of_set.clone()),
-            (false, false) => None,
-        }
+        None
     };
-    let ours = observed.iter().filter(|owner| is_ours(owner));
-    let mut ours = ours.map(|owner| (&owner.uid, owner.controller == Some(true)));
-    if ours.next() == desired.as_ref().map(|owner| (&owner.uid, true)) && ours.next().is_none() {
+
+    // Among the StatefulSet and the pod, only the desired owner may own the claim, and its
+    // reference must be a controller reference.
+    let mut managed_owners = observed
+        .iter()
+        .filter(|owner| refers_to_set_or_pod(owner))
+        .map(|owner| (&owner.uid, owner.controller == Some(true)));
+    let expected_owner = desired_owner.as_ref().map(|owner| (&owner.uid, true));
+    let is_up_to_date = managed_owners.next() == expected_owner && managed_owners.next().is_none();
+    if is_up_to_date {
         return None;
     }
-    let others = observed.iter().filter(|owner| !is_ours(owner));
-    Some(others.cloned().chain(desired).collect())
+    let other_owners = observed.iter().filter(|owner| !refers_to_set_or_pod(owner));
+    Some(other_owners.cloned().chain(desired_owner).collect())
 }
 
 /// Whether something else than the set or its pod controls the claim, so that the
 /// policy is ignored. Claims that stay may have any owner.
-pub(super) fn has_other_controller(
+pub(super) fn has_conflicting_controller(
     set: &StatefulSet,
     pod: &str,
     claim: &PersistentVolumeClaim,
 ) -> bool {
-    let is_other = |owner: &OwnerReference| {
+    let is_other_controller = |owner: &OwnerReference| {
         owner.controller == Some(true)
             && owner.uid != meta::uid(&set.metadata)
-            && !is_pod(owner, pod)
+            && !refers_to_pod(owner, pod)
     };
-    (deletes_when_scaled(set) || deletes_when_deleted(set))
-        && claim.metadata.owner_references.iter().flatten().any(is_other)
+    let policy_deletes_claims = deletes_claims_when_scaled(set) || deletes_claims_when_deleted(set);
+    let mut owners = claim.metadata.owner_references.iter().flatten();
+    policy_deletes_claims && owners.any(is_other_controller)
 }
 
 /// The owner of a new claim.
-pub(super) fn first_owner(set: &StatefulSet) -> Option<OwnerReference> {
-    deletes_when_deleted(set).then(|| meta::controller_reference(set))
+pub(super) fn owner_of_new_claim(set: &StatefulSet) -> Option<OwnerReference> {
+    deletes_claims_when_deleted(set).then(|| meta::controller_reference(set))
 }
 
 /// Whether the claim belongs to an earlier pod of this name, with which it is going
 /// to be deleted. A new pod must not use it.
-pub(super) fn is_stale(set: &StatefulSet, pod: &str, claim: &PersistentVolumeClaim) -> bool {
+pub(super) fn is_owned_by_previous_pod(
+    set: &StatefulSet,
+    pod: &str,
+    claim: &PersistentVolumeClaim,
+) -> bool {
     let mut owners = claim.metadata.owner_references.iter().flatten();
-    deletes_when_scaled(set) && owners.any(|owner| is_pod(owner, pod))
+    deletes_claims_when_scaled(set) && owners.any(|owner| refers_to_pod(owner, pod))
 }
 
-fn is_pod(owner: &OwnerReference, name: &str) -> bool {
+fn refers_to_pod(owner: &OwnerReference, name: &str) -> bool {
     (owner.api_version.as_str(), owner.kind.as_str(), owner.name.as_str()) == ("v1", "Pod", name)
 }
 
-fn names(owner: &OwnerReference, object: &OwnerReference) -> bool {
+fn has_same_kind_and_name(owner: &OwnerReference, object: &OwnerReference) -> bool {
     (&owner.api_version, &owner.kind, &owner.name)
         == (&object.api_version, &object.kind, &object.name)
 }
 
-fn deletes_when_scaled(set: &StatefulSet) -> bool {
+fn deletes_claims_when_scaled(set: &StatefulSet) -> bool {
     let policy = set.spec.as_ref().and_then(|spec| {
         spec.persistent_volume_claim_retention_policy.as_ref()?.when_scaled.as_deref()
     });
     policy == Some("Delete")
 }
 
-fn deletes_when_deleted(set: &StatefulSet) -> bool {
+fn deletes_claims_when_deleted(set: &StatefulSet) -> bool {
     let policy = set.spec.as_ref().and_then(|spec| {
         spec.persistent_volume_claim_retention_policy.as_ref()?.when_deleted.as_deref()
     });
@@ -104,21 +124,21 @@ fn deletes_when_deleted(set: &StatefulSet) -> bool {
 mod tests {
     use k8s_openapi::api::apps::v1::StatefulSetPersistentVolumeClaimRetentionPolicy;
 
-    use super::super::tests::set;
+    use super::super::tests::stateful_set;
     use super::*;
     use crate::testing;
 
-    fn policy(deleted: &str, scaled: &str) -> StatefulSet {
-        let mut set = set(1);
+    fn set_with_retention_policy(when_deleted: &str, when_scaled: &str) -> StatefulSet {
+        let mut set = stateful_set(1);
         set.spec.as_mut().unwrap().persistent_volume_claim_retention_policy =
             Some(StatefulSetPersistentVolumeClaimRetentionPolicy {
-                when_deleted: Some(deleted.into()),
-                when_scaled: Some(scaled.into()),
+                when_deleted: Some(when_deleted.into()),
+                when_scaled: Some(when_scaled.into()),
             });
         set
     }
 
-    fn claim(owners: &[&OwnerReference]) -> PersistentVolumeClaim {
+    fn claim_with_owners(owners: &[&OwnerReference]) -> PersistentVolumeClaim {
         let mut metadata = testing::meta("data-web-0");
         metadata.owner_references = Some(owners.iter().copied().cloned().collect());
         PersistentVolumeClaim { metadata, ..PersistentVolumeClaim::default() }
@@ -127,7 +147,7 @@ mod tests {
     #[test]
     fn owners_follow_the_policy() {
         let pod = testing::pod("web-0");
-        let of_set = meta::controller_reference(&set(1));
+        let of_set = meta::controller_reference(&stateful_set(1));
         let of_pod = meta::controller_reference(&pod);
         let foreign = OwnerReference {
             controller: Some(false),
@@ -156,8 +176,12 @@ mod tests {
             ("of an earlier set", ["Delete", "Delete"], false, vec![&stale], None),
         ];
         for (name, [deleted, scaled], is_surplus, observed, expected) in cases {
-            let planned =
-                plan_owners(&policy(deleted, scaled), &pod, is_surplus, &claim(&observed));
+            let planned = plan_claim_owner_references(
+                &set_with_retention_policy(deleted, scaled),
+                &pod,
+                is_surplus,
+                &claim_with_owners(&observed),
+            );
             let expected = expected.map(|owners| owners.into_iter().cloned().collect::<Vec<_>>());
             assert_eq!(planned, expected, "{name}");
         }
@@ -166,9 +190,21 @@ mod tests {
     #[test]
     fn a_new_pod_waits_until_the_claim_of_its_predecessor_is_gone() {
         let of_pod = meta::controller_reference(&testing::pod("web-0"));
-        let of_set = meta::controller_reference(&set(1));
-        assert!(is_stale(&policy("Retain", "Delete"), "web-0", &claim(&[&of_pod])));
-        assert!(!is_stale(&policy("Retain", "Delete"), "web-0", &claim(&[&of_set])));
-        assert!(!is_stale(&policy("Delete", "Retain"), "web-0", &claim(&[&of_pod])));
+        let of_set = meta::controller_reference(&stateful_set(1));
+        assert!(is_owned_by_previous_pod(
+            &set_with_retention_policy("Retain", "Delete"),
+            "web-0",
+            &claim_with_owners(&[&of_pod])
+        ));
+        assert!(!is_owned_by_previous_pod(
+            &set_with_retention_policy("Retain", "Delete"),
+            "web-0",
+            &claim_with_owners(&[&of_set])
+        ));
+        assert!(!is_owned_by_previous_pod(
+            &set_with_retention_policy("Delete", "Retain"),
+            "web-0",
+            &claim_with_owners(&[&of_pod])
+        ));
     }
 }

@@ -11,7 +11,7 @@ use skiff_api::{conditions, messages, reasons};
 
 use crate::framework::pods;
 
-const IMAGE_ERRORS: [&str; 4] = [
+const IMAGE_ERROR_REASONS: [&str; 4] = [
     reasons::ERR_IMAGE_PULL,
     reasons::IMAGE_PULL_BACK_OFF,
     reasons::ERR_IMAGE_NEVER_PULL,
@@ -20,19 +20,21 @@ const IMAGE_ERRORS: [&str; 4] = [
 
 /// Whether none of the pod's containers has ever started.
 pub(super) fn has_never_run(pod: &Pod) -> bool {
-    let mut states = statuses(pod).flat_map(|status| status.state.iter().chain(&status.last_state));
+    let mut states = all_container_statuses(pod)
+        .flat_map(|status| status.state.iter().chain(&status.last_state));
     pods::phase(pod) == "Pending"
         && states.all(|state| state.running.is_none() && state.terminated.is_none())
 }
 
 /// Whether the pod waits because of an error. `template` is that of the pod's replacement.
 pub(super) fn cannot_start(pod: &Pod, template: Option<&PodSpec>) -> bool {
-    let has_other_needs = || {
+    let would_be_scheduled_differently = || {
         let specs = pod.spec.as_ref().zip(template);
         specs.is_some_and(|(spec, template)| is_scheduled_differently(spec, template))
     };
     // A pod is also unschedulable while its node restarts. Then a new pod would wait as well.
-    waiting_states(pod).any(is_error) || (is_unschedulable(pod) && has_other_needs())
+    waiting_states(pod).any(is_waiting_due_to_error)
+        || (is_unschedulable(pod) && would_be_scheduled_differently())
 }
 
 /// Whether a container of the pod has failed repeatedly, and waits for its next start.
@@ -40,7 +42,7 @@ pub(super) fn is_crashing(pod: &Pod) -> bool {
     waiting_states(pod).any(|state| state.reason.as_deref() == Some(reasons::CRASH_LOOP_BACK_OFF))
 }
 
-fn is_error(state: &ContainerStateWaiting) -> bool {
+fn is_waiting_due_to_error(state: &ContainerStateWaiting) -> bool {
     let message = state.message.as_deref();
     match state.reason.as_deref().unwrap_or_default() {
         // A node also gives this reason while it waits for the API server or for a device plugin.
@@ -50,13 +52,13 @@ fn is_error(state: &ContainerStateWaiting) -> bool {
         reasons::CONTAINER_CREATING | reasons::POD_INITIALIZING => {
             message.is_some_and(messages::lacks_configuration)
         }
-        reason => IMAGE_ERRORS.contains(&reason),
+        reason => IMAGE_ERROR_REASONS.contains(&reason),
     }
 }
 
 fn is_unschedulable(pod: &Pod) -> bool {
-    let all = pod.status.iter().flat_map(|status| status.conditions.iter().flatten());
-    conditions::find(all, "PodScheduled")
+    let all_conditions = pod.status.iter().flat_map(|status| status.conditions.iter().flatten());
+    conditions::find(all_conditions, "PodScheduled")
         .is_some_and(|condition| condition.reason.as_deref() == Some("Unschedulable"))
 }
 
@@ -69,16 +71,18 @@ fn is_scheduled_differently(pod: &PodSpec, template: &PodSpec) -> bool {
         return true;
     }
     let tolerations = pod.tolerations.as_deref().unwrap_or_default();
-    if template.tolerations.iter().flatten().any(|wanted| !tolerations.contains(wanted)) {
+    if template.tolerations.iter().flatten().any(|toleration| !tolerations.contains(toleration)) {
         return true;
     }
-    requests(pod).iter().zip(requests(template)).any(|(observed, desired)| {
-        desired.iter().any(|(resource, amount)| observed.get(resource) != Some(amount))
-    })
+    requests_per_container(pod).iter().zip(requests_per_container(template)).any(
+        |(observed, desired)| {
+            desired.iter().any(|(resource, amount)| observed.get(resource) != Some(amount))
+        },
+    )
 }
 
 /// The requests of each container. A limit without a request counts as the request, as in a pod.
-fn requests(spec: &PodSpec) -> Vec<BTreeMap<String, Quantity>> {
+fn requests_per_container(spec: &PodSpec) -> Vec<BTreeMap<String, Quantity>> {
     let containers = spec.init_containers.iter().flatten().chain(&spec.containers);
     let requests_of = |container: &Container| {
         let resources = container.resources.clone().unwrap_or_default();
@@ -89,7 +93,7 @@ fn requests(spec: &PodSpec) -> Vec<BTreeMap<String, Quantity>> {
     containers.map(requests_of).collect()
 }
 
-fn statuses(pod: &Pod) -> impl Iterator<Item = &ContainerStatus> {
+fn all_container_statuses(pod: &Pod) -> impl Iterator<Item = &ContainerStatus> {
     let statuses = pod.status.iter();
     let lists =
         statuses.flat_map(|status| [&status.init_container_statuses, &status.container_statuses]);
@@ -97,5 +101,5 @@ fn statuses(pod: &Pod) -> impl Iterator<Item = &ContainerStatus> {
 }
 
 fn waiting_states(pod: &Pod) -> impl Iterator<Item = &ContainerStateWaiting> {
-    statuses(pod).filter_map(|status| status.state.as_ref()?.waiting.as_ref())
+    all_container_statuses(pod).filter_map(|status| status.state.as_ref()?.waiting.as_ref())
 }

@@ -26,7 +26,7 @@ use skiff_api::gateway::authority::{
 };
 
 use self::signer::Signer;
-use super::Gateways;
+use super::GatewayController;
 use crate::framework::cache::Cache;
 use crate::framework::error::{Doing, Error};
 use crate::framework::events::Severity;
@@ -35,30 +35,30 @@ use crate::framework::queue::Queue;
 use crate::framework::runner::{Controller, Next};
 
 /// The controller.
-pub(crate) struct Authority {
-    gateways: Arc<Gateways>,
+pub(crate) struct IngressCaController {
+    gateways: Arc<GatewayController>,
     /// Time for which changes gather. It grows with the hosts, as the cost of a pass does.
     delay_ms: Arc<AtomicU64>,
 }
 
-impl Authority {
+impl IngressCaController {
     /// The controller and its queue, which has one key.
-    pub(crate) fn new(gateways: &Arc<Gateways>) -> (Arc<Self>, Queue<&'static str>) {
-        let own = Self { gateways: Arc::clone(gateways), delay_ms: Arc::default() };
+    pub(crate) fn new(gateways: &Arc<GatewayController>) -> (Arc<Self>, Queue<&'static str>) {
+        let controller = Self { gateways: Arc::clone(gateways), delay_ms: Arc::default() };
         let queue = Queue::new();
         let caches = &gateways.context.caches;
-        for (.., cache) in gateways.caches() {
-            own.follow(&queue, cache, |old, new| {
+        for (.., cache) in gateways.caches_with_resources() {
+            controller.queue_pass_on_change(&queue, cache, |old, new| {
                 old.data == new.data && old.metadata.annotations == new.metadata.annotations
             });
         }
-        own.follow(&queue, &caches.ingress_ca, Secret::eq);
-        own.follow(&queue, &caches.host_certificates, Secret::eq);
-        own.follow(&queue, &caches.ingress_ca_map, ConfigMap::eq);
-        (Arc::new(own), queue)
+        controller.queue_pass_on_change(&queue, &caches.ingress_ca, Secret::eq);
+        controller.queue_pass_on_change(&queue, &caches.host_certificates, Secret::eq);
+        controller.queue_pass_on_change(&queue, &caches.ingress_ca_map, ConfigMap::eq);
+        (Arc::new(controller), queue)
     }
 
-    fn follow<K: Resource + Clone + Send + Sync + 'static>(
+    fn queue_pass_on_change<K: Resource + Clone + Send + Sync + 'static>(
         &self,
         queue: &Queue<&'static str>,
         cache: &Cache<K>,
@@ -74,7 +74,7 @@ impl Authority {
     }
 
     /// Creates a Secret, or replaces the revision that it names.
-    async fn write(&self, secret: &Secret) -> Result<(), Error> {
+    async fn create_or_replace_secret(&self, secret: &Secret) -> Result<(), Error> {
         let name = meta::name(&secret.metadata);
         let params = PostParams::default();
         let api = self.gateways.context.api_in::<Secret>(NAMESPACE);
@@ -85,12 +85,19 @@ impl Authority {
         written.map(drop).doing(|| format!("write secret {NAMESPACE}/{name}"))
     }
 
-    async fn ensure_published(&self, observed: Option<&ConfigMap>, pem: &str) -> Result<(), Error> {
-        if observed.and_then(|map| map.data.as_ref()?.get("ca.crt")).is_some_and(|it| it == pem) {
+    async fn ensure_ca_config_map(
+        &self,
+        observed: Option<&ConfigMap>,
+        pem: &str,
+    ) -> Result<(), Error> {
+        if observed
+            .and_then(|map| map.data.as_ref()?.get("ca.crt"))
+            .is_some_and(|published| published == pem)
+        {
             return Ok(());
         }
         let map = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": NAME}, "data": {"ca.crt": pem}});
-        let api = self.gateways.api("", "v1", "configmaps", PUBLIC_NAMESPACE);
+        let api = self.gateways.untyped_api("", "v1", "configmaps", PUBLIC_NAMESPACE);
         let applied = api.patch(NAME, &PatchParams::apply(NAME).force(), &Patch::Apply(&map)).await;
         applied.map(drop).doing(|| format!("apply config map {PUBLIC_NAMESPACE}/{NAME}"))
     }
@@ -107,51 +114,56 @@ impl Authority {
         let observed = caches.host_certificates.get(&Key::new(NAMESPACE, name));
         if hosts.is_empty() {
             let Some(observed) = observed else { return Ok(None) };
-            let deleted = self.gateways.context.delete(&*observed, meta::unchanged).await;
+            let deleted =
+                self.gateways.context.delete(&*observed, meta::unchanged_preconditions).await;
             deleted.doing(|| format!("delete secret {NAMESPACE}/{name}"))?;
             return Ok(None);
         }
         let (desired, renewal) = signer
             .plan_shard(name, hosts, observed.as_deref(), skiff_clock::now())
-            .map_err(cannot_sign)?;
-        let has = |host: &str| desired.data.iter().any(|all| all.contains_key(&entry_of(host)));
-        if let Some(host) = hosts.iter().find(|host| !has(host.as_str())) {
+            .map_err(signing_error)?;
+        let has_certificate =
+            |host: &str| desired.data.iter().any(|entries| entries.contains_key(&entry_of(host)));
+        if let Some(host) = hosts.iter().find(|host| !has_certificate(host.as_str())) {
             let message = format!("no room for hosts such as {host}; give them their own Secrets");
-            self.warn(ca, "TooManyHosts", message);
+            self.record_warning(ca, "TooManyHosts", message);
         }
         if observed.is_none_or(|observed| observed.data != desired.data) {
-            self.write(&desired).await?;
+            self.create_or_replace_secret(&desired).await?;
         }
         Ok(Some(renewal))
     }
 
-    fn warn(&self, about: &Secret, reason: &'static str, message: String) {
-        self.gateways.context.record(NAME, about, Severity::Warning, reason, message);
+    fn record_warning(&self, about: &Secret, reason: &'static str, message: String) {
+        self.gateways.context.record_event(NAME, about, Severity::Warning, reason, message);
     }
 }
 
-impl Controller for Authority {
+impl Controller for IngressCaController {
     type Key = &'static str;
     const NAME: &'static str = "ingress-ca";
 
     async fn pass(&self, _: &&'static str) -> Result<Next, Error> {
-        self.gateways.synced().await;
+        self.gateways.wait_for_caches().await;
         let caches = &self.gateways.context.caches;
-        let hosts = self.gateways.hosts();
+        let hosts = self.gateways.certificate_hosts();
         // Ingresses under a wildcard need no certificate, but each pass reads them.
         let delay_ms = hosts.len() * 2 + self.gateways.ingresses.all().len() / 5;
         self.delay_ms.store(delay_ms.min(5000) as u64, Relaxed);
         let published = caches.ingress_ca_map.get(&Key::new(PUBLIC_NAMESPACE, NAME));
         let Some(secret) = caches.ingress_ca.get(&Key::new(NAMESPACE, NAME)) else {
             if !hosts.is_empty() || published.is_some() {
-                self.write(&signer::generate(skiff_clock::now()).map_err(cannot_sign)?).await?;
+                self.create_or_replace_secret(
+                    &signer::generate_ca_secret(skiff_clock::now()).map_err(signing_error)?,
+                )
+                .await?;
             }
             return Ok(Next::OnChange);
         };
-        let signer = Signer::read(&secret, skiff_clock::now()).map_err(|why| {
+        let signer = Signer::from_secret(&secret, skiff_clock::now()).map_err(|why| {
             let message =
                 format!("secret {NAMESPACE}/{NAME}: {why}; mend it, or delete it for a new CA");
-            self.warn(&secret, "InvalidCA", message.clone());
+            self.record_warning(&secret, "InvalidCA", message.clone());
             Error::Invalid(message)
         })?;
         let mut shards = vec![BTreeSet::new(); usize::from(SHARDS)];
@@ -159,7 +171,7 @@ impl Controller for Authority {
             shards[usize::from(shard_of(&host))].insert(host);
         }
         // One refused write must not hold up the other shards.
-        let mut ensured = self.ensure_published(published.as_deref(), &signer.root).await;
+        let mut ensured = self.ensure_ca_config_map(published.as_deref(), &signer.root).await;
         let mut renewals = Vec::<Duration>::new();
         for (shard, hosts) in (0..SHARDS).zip(&shards) {
             let renewal = self.ensure_shard(&secret, &signer, &shard_name(shard), hosts).await;
@@ -169,6 +181,6 @@ impl Controller for Authority {
     }
 }
 
-fn cannot_sign(error: rcgen::Error) -> Error {
+fn signing_error(error: rcgen::Error) -> Error {
     Error::Invalid(format!("the ingress CA cannot sign: {error}"))
 }

@@ -22,8 +22,8 @@ use crate::framework::meta;
 
 /// Size at which a shard takes no new host. The rest of a Secret's 1 MiB lets renewed
 /// certificates be longer.
-const FULL_BYTES: usize = 800_000;
-const MAX_BYTES: usize = 1_000_000;
+const SHARD_FULL_BYTES: usize = 800_000;
+const SHARD_MAX_BYTES: usize = 1_000_000;
 
 const DAY_SECONDS: u64 = 24 * 3600;
 /// Allows for clients whose clock is behind.
@@ -33,7 +33,7 @@ const RENEW_AFTER: Duration = Duration::from_secs(30 * DAY_SECONDS);
 const CA_VALIDITY: Duration = Duration::from_secs(20 * 365 * DAY_SECONDS);
 
 /// Annotation `HASH/TIME` of a shard: its CA, and its last renewal.
-const ISSUED: &str = "skiff.dev/issued";
+const ISSUED_ANNOTATION: &str = "skiff.dev/issued";
 
 /// A CA that can sign.
 pub(super) struct Signer {
@@ -46,17 +46,17 @@ pub(super) struct Signer {
 }
 
 /// The Secret of a new CA.
-pub(super) fn generate(now: Timestamp) -> Result<Secret, rcgen::Error> {
+pub(super) fn generate_ca_secret(now: Timestamp) -> Result<Secret, rcgen::Error> {
     // Browsers tell the CAs of several clusters apart by their names.
     let name = format!("Skiff ingress CA {:.8}", Uuid::new_v4().to_string());
     // It must outlast the correction of a wrong clock.
     let until = later(now.max(EARLIEST_PLAUSIBLE), CA_VALIDITY);
-    let mut params = params(&name, now.min(EARLIEST_PLAUSIBLE), until);
+    let mut params = common_certificate_params(&name, now.min(EARLIEST_PLAUSIBLE), until);
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     let key = KeyPair::generate()?;
     let data = [("tls.crt", params.self_signed(&key)?.pem()), ("tls.key", key.serialize_pem())];
-    Ok(secret(NAME, "kubernetes.io/tls", entries(data)))
+    Ok(new_secret(NAME, "kubernetes.io/tls", secret_data(data)))
 }
 
 /// The reason why a Secret cannot serve as the CA.
@@ -82,16 +82,16 @@ pub(super) enum InvalidCa {
 
 impl Signer {
     /// Reads the CA's Secret, which may be the user's own.
-    pub(super) fn read(secret: &Secret, now: Timestamp) -> Result<Self, InvalidCa> {
-        let pem = entry(secret, "tls.crt").ok_or(InvalidCa::NotPem)?;
-        let root = entry(secret, "ca.crt").unwrap_or(pem);
+    pub(super) fn from_secret(secret: &Secret, now: Timestamp) -> Result<Self, InvalidCa> {
+        let pem = text_entry(secret, "tls.crt").ok_or(InvalidCa::NotPem)?;
+        let root = text_entry(secret, "ca.crt").unwrap_or(pem);
         if [pem, root].iter().any(|published| published.contains("PRIVATE KEY")) {
             return Err(InvalidCa::PublishesKey);
         }
         let (_, block) =
             x509_parser::pem::parse_x509_pem(pem.as_bytes()).map_err(|_| InvalidCa::NotPem)?;
         let certificate = block.parse_x509().map_err(|_| InvalidCa::NotPem)?;
-        let key = entry(secret, "tls.key").and_then(|key| KeyPair::from_pem(key).ok());
+        let key = text_entry(secret, "tls.key").and_then(|key| KeyPair::from_pem(key).ok());
         let key = key.ok_or(InvalidCa::NotPkcs8)?;
         if !certificate.is_ca() {
             return Err(InvalidCa::NotCa);
@@ -108,7 +108,8 @@ impl Signer {
         if !attributes.all(|attribute| seen.insert(attribute.attr_type().to_id_string())) {
             return Err(InvalidCa::RepeatedAttribute);
         }
-        if certificate.key_usage().ok().flatten().is_some_and(|it| !it.value.key_cert_sign()) {
+        if certificate.key_usage().ok().flatten().is_some_and(|usage| !usage.value.key_cert_sign())
+        {
             return Err(InvalidCa::CannotSign);
         }
         let is_root = certificate.subject().as_raw() == certificate.issuer().as_raw();
@@ -128,53 +129,67 @@ impl Signer {
         observed: Option<&Secret>,
         now: Timestamp,
     ) -> Result<(Secret, Duration), rcgen::Error> {
-        let known = |host: &str| observed?.data.as_ref()?.get(&entry_of(host));
-        let current = observed.and_then(|shard| self.current(shard, now));
-        let keeps = current.is_some();
+        let existing_certificate = |host: &str| observed?.data.as_ref()?.get(&entry_of(host));
+        let current = observed.and_then(|shard| self.reusable_key_and_issue_time(shard, now));
+        let keeps_certificates = current.is_some();
         let (key, issued) = match current {
             Some(current) => current,
             None => (KeyPair::generate()?, now),
         };
         let mut data =
-            entries([(KEY_ENTRY, key.serialize_pem()), (CHAIN_ENTRY, self.chain.clone())]);
+            secret_data([(KEY_ENTRY, key.serialize_pem()), (CHAIN_ENTRY, self.chain.clone())]);
         // In a full shard, new hosts do not displace old ones.
         let (old, new): (Vec<&String>, Vec<&String>) =
-            hosts.iter().partition(|host| known(host.as_str()).is_some());
+            hosts.iter().partition(|host| existing_certificate(host.as_str()).is_some());
         let mut bytes = self.chain.len();
         for host in old.into_iter().chain(new) {
-            let limit = if known(host.as_str()).is_some() { MAX_BYTES } else { FULL_BYTES };
+            let limit = if existing_certificate(host.as_str()).is_some() {
+                SHARD_MAX_BYTES
+            } else {
+                SHARD_FULL_BYTES
+            };
             if bytes >= limit {
                 break;
             }
-            let certificate = match known(host.as_str()) {
-                Some(known) if keeps => known.clone(),
-                _ => ByteString(self.sign(host, &key, issued)?),
+            let certificate = match existing_certificate(host.as_str()) {
+                Some(existing) if keeps_certificates => existing.clone(),
+                _ => ByteString(self.sign_host_certificate(host, &key, issued)?),
             };
             bytes = bytes.saturating_add(host.len()).saturating_add(certificate.0.len());
             data.insert(entry_of(host), certificate);
         }
-        let mut shard = secret(name, "skiff.dev/host-certificates", data);
+        let mut shard = new_secret(name, "skiff.dev/host-certificates", data);
         if let Some(observed) = observed {
             shard.metadata = observed.metadata.clone();
         }
         let annotations = shard.metadata.annotations.get_or_insert_default();
-        annotations.insert(ISSUED.to_owned(), format!("{}/{issued}", self.hash));
+        annotations.insert(ISSUED_ANNOTATION.to_owned(), format!("{}/{issued}", self.hash));
         Ok((shard, left(later(issued, RENEW_AFTER), now)))
     }
 
     /// The key and date of a shard that needs no renewal.
-    fn current(&self, shard: &Secret, now: Timestamp) -> Option<(KeyPair, Timestamp)> {
-        let (hash, issued) = meta::annotation(&shard.metadata, ISSUED)?.split_once('/')?;
+    fn reusable_key_and_issue_time(
+        &self,
+        shard: &Secret,
+        now: Timestamp,
+    ) -> Option<(KeyPair, Timestamp)> {
+        let (hash, issued) =
+            meta::annotation(&shard.metadata, ISSUED_ANNOTATION)?.split_once('/')?;
         let issued: Timestamp = issued.parse().ok()?;
-        let key = KeyPair::from_pem(entry(shard, KEY_ENTRY)?).ok()?;
+        let key = KeyPair::from_pem(text_entry(shard, KEY_ENTRY)?).ok()?;
         let is_fresh = (earlier(issued, BACKDATE)..later(issued, RENEW_AFTER)).contains(&now);
         (hash == self.hash && is_fresh).then_some((key, issued))
     }
 
-    fn sign(&self, host: &str, key: &KeyPair, from: Timestamp) -> Result<Vec<u8>, rcgen::Error> {
+    fn sign_host_certificate(
+        &self,
+        host: &str,
+        key: &KeyPair,
+        from: Timestamp,
+    ) -> Result<Vec<u8>, rcgen::Error> {
         // A common name has at most 64 characters. Clients read only the alternative name.
         let name = if host.len() <= 64 { host } else { "Skiff ingress host" };
-        let mut params = params(name, from, later(from, VALIDITY));
+        let mut params = common_certificate_params(name, from, later(from, VALIDITY));
         params.subject_alt_names = vec![SanType::DnsName(host.try_into()?)];
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.use_authority_key_identifier_extension = true;
@@ -183,7 +198,7 @@ impl Signer {
 }
 
 /// The fields that the CA and its certificates share: all are only for TLS servers.
-fn params(name: &str, from: Timestamp, until: Timestamp) -> CertificateParams {
+fn common_certificate_params(name: &str, from: Timestamp, until: Timestamp) -> CertificateParams {
     let mut params = CertificateParams::default();
     params.distinguished_name = DistinguishedName::new();
     params.distinguished_name.push(DnType::CommonName, name);
@@ -195,18 +210,18 @@ fn params(name: &str, from: Timestamp, until: Timestamp) -> CertificateParams {
     params
 }
 
-fn secret(name: &str, kind: &str, data: BTreeMap<String, ByteString>) -> Secret {
+fn new_secret(name: &str, kind: &str, data: BTreeMap<String, ByteString>) -> Secret {
     let mut secret = Secret { type_: Some(kind.to_owned()), data: Some(data), ..Secret::default() };
     secret.metadata.name = Some(name.to_owned());
     secret
 }
 
-fn entries(texts: [(&str, String); 2]) -> BTreeMap<String, ByteString> {
+fn secret_data(texts: [(&str, String); 2]) -> BTreeMap<String, ByteString> {
     let entry = |(name, text): (&str, String)| (name.to_owned(), ByteString(text.into_bytes()));
     texts.into_iter().map(entry).collect()
 }
 
-fn entry<'a>(secret: &'a Secret, name: &str) -> Option<&'a str> {
+fn text_entry<'a>(secret: &'a Secret, name: &str) -> Option<&'a str> {
     std::str::from_utf8(&secret.data.as_ref()?.get(name)?.0).ok().filter(|text| !text.is_empty())
 }
 
@@ -218,16 +233,17 @@ mod tests {
 
     #[test]
     fn certificates_stay_until_their_time_or_their_ca_changes() {
-        let [own, other] = [(); 2].map(|()| Signer::read(&generate(NOW).unwrap(), NOW).unwrap());
+        let [first_ca, other_ca] =
+            [(); 2].map(|()| Signer::from_secret(&generate_ca_secret(NOW).unwrap(), NOW).unwrap());
         let hosts = |names: &str| BTreeSet::from_iter(names.split(' ').map(str::to_owned));
-        let (first, renewal) = own.plan_shard("s", &hosts("a b"), None, NOW).unwrap();
+        let (first, renewal) = first_ca.plan_shard("s", &hosts("a b"), None, NOW).unwrap();
         assert_eq!(renewal, RENEW_AFTER);
-        assert_eq!(own.plan_shard("s", &hosts("a b"), Some(&first), NOW).unwrap().0, first);
+        assert_eq!(first_ca.plan_shard("s", &hosts("a b"), Some(&first), NOW).unwrap().0, first);
         for (signer, now, stays) in [
-            (&own, later(NOW, BACKDATE), true),
-            (&own, later(NOW, RENEW_AFTER), false),
-            (&own, earlier(NOW, RENEW_AFTER), false),
-            (&other, NOW, false),
+            (&first_ca, later(NOW, BACKDATE), true),
+            (&first_ca, later(NOW, RENEW_AFTER), false),
+            (&first_ca, earlier(NOW, RENEW_AFTER), false),
+            (&other_ca, NOW, false),
         ] {
             let (next, _) = signer.plan_shard("s", &hosts("a *.c"), Some(&first), now).unwrap();
             let old = first.data.as_ref().unwrap();
@@ -239,11 +255,11 @@ mod tests {
 
     #[test]
     fn a_full_shard_keeps_its_hosts_and_takes_no_new_one() {
-        let mut signer = Signer::read(&generate(NOW).unwrap(), NOW).unwrap();
+        let mut signer = Signer::from_secret(&generate_ca_secret(NOW).unwrap(), NOW).unwrap();
         let mut hosts = BTreeSet::from(["old".to_owned()]);
         let (first, _) = signer.plan_shard("s", &hosts, None, NOW).unwrap();
         hosts.insert("new".to_owned());
-        signer.chain = " ".repeat(FULL_BYTES);
+        signer.chain = " ".repeat(SHARD_FULL_BYTES);
         let (next, _) = signer.plan_shard("s", &hosts, Some(&first), NOW).unwrap();
         assert_eq!(Vec::from_iter(next.data.unwrap().keys()), [CHAIN_ENTRY, KEY_ENTRY, "old"]);
     }
@@ -251,16 +267,20 @@ mod tests {
     #[test]
     fn a_ca_whose_certificates_clients_would_reject_is_refused() {
         let key = KeyPair::generate().unwrap();
-        let [mut twice, mut unfit] = [(); 2].map(|()| params("a", NOW, later(NOW, VALIDITY)));
+        let [mut twice, mut unfit] =
+            [(); 2].map(|()| common_certificate_params("a", NOW, later(NOW, VALIDITY)));
         twice.distinguished_name.push(DnType::CustomDnType(vec![2, 5, 4, 3]), "b");
         unfit.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         for (mut ca, expected) in [(twice, "repeats"), (unfit, "keyCertSign")] {
             ca.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
             let pem = ca.self_signed(&key).unwrap().pem();
-            let ca =
-                secret(NAME, "", entries([("tls.crt", pem), ("tls.key", key.serialize_pem())]));
+            let ca = new_secret(
+                NAME,
+                "",
+                secret_data([("tls.crt", pem), ("tls.key", key.serialize_pem())]),
+            );
             assert!(
-                Signer::read(&ca, NOW).err().unwrap().to_string().contains(expected),
+                Signer::from_secret(&ca, NOW).err().unwrap().to_string().contains(expected),
                 "{expected}"
             );
         }
@@ -268,7 +288,7 @@ mod tests {
 
     #[test]
     fn an_unusable_ca_is_refused() {
-        let ca = generate(NOW).unwrap();
+        let ca = generate_ca_secret(NOW).unwrap();
         let leaf = rcgen::generate_simple_self_signed(["a".to_owned()]).unwrap();
         for (name, text, now, expected) in [
             ("tls.crt", String::new(), NOW, "not a certificate"),
@@ -280,7 +300,7 @@ mod tests {
             let mut ca = ca.clone();
             ca.data.as_mut().unwrap().insert(name.into(), ByteString(text.into_bytes()));
             assert!(
-                Signer::read(&ca, now).err().unwrap().to_string().contains(expected),
+                Signer::from_secret(&ca, now).err().unwrap().to_string().contains(expected),
                 "{expected}"
             );
         }

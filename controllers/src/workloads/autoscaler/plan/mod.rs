@@ -21,105 +21,124 @@ use skiff_api::pod::parse_quantity;
 use skiff_api::reasons;
 use tokio::time::Instant;
 
-use self::proposal::{failure_of, propose};
-use super::behavior::{History, Limits};
-use super::metrics::Measured;
-use super::replicas::{Tolerance, Workload};
+use self::proposal::{describe_metric_failure, propose_replicas};
+use super::behavior::{ScalingHistory, ScalingLimits};
+use super::metrics::Measurement;
+use super::replicas::{ScaledWorkload, Tolerance};
 use crate::framework::events::Notice;
 use crate::framework::events::Severity::Warning;
 use crate::framework::meta;
 use crate::workloads::autoscaler::error::MetricError;
 
 /// Deviation from a target that changes nothing, unless the autoscaler sets one.
-const TOLERANCE: f64 = 0.1;
+const DEFAULT_TOLERANCE: f64 = 0.1;
 
 /// Age up to which a missing target or metric may still come.
-const STARTING: Duration = Duration::from_secs(60);
+const STARTUP_PERIOD: Duration = Duration::from_secs(60);
 
 /// The result of a pass: the status, events, and the change of the target.
 #[derive(Debug, Clone, PartialEq)]
-pub(super) struct Plan {
+pub(super) struct AutoscalerPlan {
     pub(super) status: HorizontalPodAutoscalerStatus,
     pub(super) notices: Vec<Notice>,
     /// The new number of replicas and the reason for it.
     pub(super) rescale: Option<(i32, String)>,
     /// Whether the target or its metrics may be missing only because it is starting.
-    pub(super) is_early: bool,
+    pub(super) is_starting_up: bool,
     now: Timestamp,
 }
 
 /// The present, by the clock on the wall and by one that is never set.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Now {
+pub(super) struct CurrentTime {
     pub(super) wall: Timestamp,
-    pub(super) steady: Instant,
+    pub(super) monotonic: Instant,
 }
 
 /// The action that the present number of replicas asks for.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Need {
+pub(super) enum BoundsDecision {
     /// Nothing: somebody has scaled the target to zero to switch scaling off.
-    Rest,
+    ScalingDisabled,
     /// This number, for this reason.
-    Bound(i32, &'static str),
+    ScaleToBound(i32, &'static str),
     /// The metrics decide.
-    Metrics,
+    FollowMetrics,
 }
 
 /// Compares the target's replicas with the autoscaler's bounds.
-pub(super) fn need(spec: &HorizontalPodAutoscalerSpec, replicas: i32) -> Need {
-    let min = spec.min_replicas.unwrap_or(1);
-    match replicas {
-        0 => Need::Rest,
-        _ if replicas > spec.max_replicas => {
-            Need::Bound(spec.max_replicas, "Current number of replicas above Spec.MaxReplicas")
-        }
-        _ if replicas < min => {
-            Need::Bound(min, "Current number of replicas below Spec.MinReplicas")
-        }
-        _ => Need::Metrics,
+pub(super) fn check_replica_bounds(
+    spec: &HorizontalPodAutoscalerSpec,
+    replicas: i32,
+) -> BoundsDecision {
+    let min_replicas = spec.min_replicas.unwrap_or(1);
+    if replicas == 0 {
+        BoundsDecision::ScalingDisabled
+    } else if replicas > spec.max_replicas {
+        let reason = "Current number of replicas above Spec.MaxReplicas";
+        BoundsDecision::ScaleToBound(spec.max_replicas, reason)
+    } else if replicas < min_replicas {
+        let reason = "Current number of replicas below Spec.MinReplicas";
+        BoundsDecision::ScaleToBound(min_replicas, reason)
+    } else {
+        BoundsDecision::FollowMetrics
     }
 }
 
-impl Plan {
+impl AutoscalerPlan {
     /// A plan that changes nothing yet.
     pub(super) fn new(autoscaler: &HorizontalPodAutoscaler, now: Timestamp) -> Self {
         let status = autoscaler.status.clone().unwrap_or_default();
-        Self { status, notices: Vec::new(), rescale: None, is_early: false, now }
+        Self { status, notices: Vec::new(), rescale: None, is_starting_up: false, now }
     }
 
     /// The target's scale cannot be read.
-    pub(super) fn without_target(&mut self, autoscaler: &HorizontalPodAutoscaler, error: String) {
+    pub(super) fn report_unreadable_scale(
+        &mut self,
+        autoscaler: &HorizontalPodAutoscaler,
+        error: String,
+    ) {
         let message =
             format!("the HPA controller was unable to get the target's current scale: {error}");
-        self.condition("AbleToScale", false, "FailedGetScale", message);
-        self.warn("FailedGetScale", error);
-        self.is_early = is_young(&autoscaler.metadata, self.now);
+        self.set_condition("AbleToScale", false, "FailedGetScale", message);
+        self.add_warning_event("FailedGetScale", error);
+        self.is_starting_up = was_created_recently(&autoscaler.metadata, self.now);
     }
 
-    pub(super) fn condition(&mut self, type_: &str, holds: bool, reason: &str, message: String) {
-        let new = HorizontalPodAutoscalerCondition {
+    pub(super) fn set_condition(
+        &mut self,
+        type_: &str,
+        is_true: bool,
+        reason: &str,
+        message: String,
+    ) {
+        let condition = HorizontalPodAutoscalerCondition {
             type_: type_.to_owned(),
-            status: conditions::status(holds).to_owned(),
+            status: conditions::status(is_true).to_owned(),
             reason: Some(reason.to_owned()),
             message: Some(message),
             last_transition_time: Some(meta::time(self.now)),
         };
-        conditions::set(self.status.conditions.get_or_insert_default(), new);
+        conditions::set(self.status.conditions.get_or_insert_default(), condition);
     }
 
-    pub(super) fn warn(&mut self, reason: &'static str, message: String) {
+    pub(super) fn add_warning_event(&mut self, reason: &'static str, message: String) {
         self.notices.push(Notice::new(Warning, reason, message));
     }
 
     /// The metrics cannot be used, for this reason.
-    pub(super) fn inactive(&mut self, reason: &'static str, message: String) {
-        self.condition("ScalingActive", false, reason, message.clone());
-        self.warn(reason, message);
+    pub(super) fn report_scaling_inactive(&mut self, reason: &'static str, message: String) {
+        self.set_condition("ScalingActive", false, reason, message.clone());
+        self.add_warning_event(reason, message);
     }
 
     /// Sets the present number of replicas, and the wanted one unless that is unknown.
-    fn count(&mut self, current: i32, desired: Option<i32>, metrics: Option<Vec<MetricStatus>>) {
+    fn set_replicas_and_metrics(
+        &mut self,
+        current: i32,
+        desired: Option<i32>,
+        metrics: Option<Vec<MetricStatus>>,
+    ) {
         self.status.current_replicas = Some(current);
         if let Some(desired) = desired {
             self.status.desired_replicas = desired;
@@ -128,77 +147,88 @@ impl Plan {
     }
 
     /// Leaves a target alone that was scaled to zero.
-    pub(super) fn rest(&mut self) {
+    pub(super) fn report_scaling_disabled(&mut self) {
         let message = "scaling is disabled since the replica count of the target is zero";
-        self.condition("ScalingActive", false, reasons::SCALING_DISABLED, message.into());
-        self.count(0, Some(0), None);
+        self.set_condition("ScalingActive", false, reasons::SCALING_DISABLED, message.into());
+        self.set_replicas_and_metrics(0, Some(0), None);
     }
 
     /// Brings a target back into the autoscaler's bounds.
-    pub(super) fn bound(&mut self, current: i32, replicas: i32, reason: &str) {
-        self.count(current, Some(replicas), None);
+    pub(super) fn plan_scale_to_bound(&mut self, current: i32, replicas: i32, reason: &str) {
+        self.set_replicas_and_metrics(current, Some(replicas), None);
         self.rescale = Some((replicas, reason.to_owned()));
     }
 
     /// Plans by the measurements, which stand in the order of the autoscaler's metrics.
-    pub(super) fn with_metrics(
+    pub(super) fn plan_from_metrics(
         &mut self,
         autoscaler: &HorizontalPodAutoscaler,
         scale: &Scale,
         pods: &[Arc<Pod>],
-        measured: Vec<Result<Measured, MetricError>>,
-        history: &mut History,
-        now: Now,
+        measurements: Vec<Result<Measurement, MetricError>>,
+        history: &mut ScalingHistory,
+        now: CurrentTime,
     ) {
-        let none = HorizontalPodAutoscalerSpec::default();
-        let spec = autoscaler.spec.as_ref().unwrap_or(&none);
-        let current = replicas_of(scale);
-        let observed = scale.status.as_ref().map_or(0, |status| status.replicas);
-        let replicas = current;
-        let tolerance = tolerance_of(spec);
-        let workload = Workload { pods, replicas, observed, tolerance, now: now.wall };
+        let default_spec = HorizontalPodAutoscalerSpec::default();
+        let spec = autoscaler.spec.as_ref().unwrap_or(&default_spec);
+        let current = spec_replicas(scale);
+        let workload = ScaledWorkload {
+            pods,
+            replicas: current,
+            observed_replicas: scale.status.as_ref().map_or(0, |status| status.replicas),
+            tolerance: tolerance_from_spec(spec),
+            now: now.wall,
+        };
 
-        let specs = spec.metrics.as_deref().unwrap_or_default();
-        let mut best: Option<(i32, String)> = None;
+        // Each metric proposes a number of replicas. Keep the highest number and its metric's name.
+        let metric_specs = spec.metrics.as_deref().unwrap_or_default();
+        let mut highest: Option<(i32, String)> = None;
         let mut statuses = Vec::new();
         let mut first_failure = None;
         let mut failures = 0_usize;
-        for (metric, measured) in specs.iter().zip(measured) {
-            match measured.and_then(|measured| propose(metric, measured, workload)) {
+        for (metric, measurement) in metric_specs.iter().zip(measurements) {
+            match measurement
+                .and_then(|measurement| propose_replicas(metric, measurement, workload))
+            {
                 Ok(proposal) => {
                     statuses.push(proposal.status);
-                    if best.as_ref().is_none_or(|(most, _)| proposal.replicas > *most) {
-                        best = Some((proposal.replicas, proposal.name));
+                    if highest.as_ref().is_none_or(|(replicas, _)| proposal.replicas > *replicas) {
+                        highest = Some((proposal.replicas, proposal.metric_name));
                     }
                 }
                 Err(error) => {
                     statuses.push(MetricStatus::default());
                     failures = failures.saturating_add(1);
-                    let (reason, error) = failure_of(metric, error.to_string());
-                    self.warn(reason, error.clone());
+                    let (reason, error) = describe_metric_failure(metric, error.to_string());
+                    self.add_warning_event(reason, error.clone());
                     first_failure.get_or_insert((reason, error));
                 }
             }
         }
+
+        // Do not scale down if a metric has failed, because that metric might need more replicas.
         if let Some((reason, error)) = first_failure
-            && best.as_ref().is_none_or(|(replicas, _)| *replicas < current)
+            && highest.as_ref().is_none_or(|(replicas, _)| *replicas < current)
         {
             let message = format!("the HPA was unable to compute the replica count: {error}");
-            self.condition("ScalingActive", false, reason, message);
-            self.warn(
+            self.set_condition("ScalingActive", false, reason, message);
+            self.add_warning_event(
                 "FailedComputeMetricsReplicas",
                 format!(
                     "invalid metrics ({failures} invalid out of {}), first error is: {error}",
-                    specs.len(),
+                    metric_specs.len(),
                 ),
             );
-            self.is_early = pods.iter().any(|pod| is_young(&pod.metadata, now.wall));
-            return self.count(current, None, Some(statuses));
+            self.is_starting_up =
+                pods.iter().any(|pod| was_created_recently(&pod.metadata, now.wall));
+            self.set_replicas_and_metrics(current, None, Some(statuses));
+            return;
         }
-        let Some((proposed, metric)) = best else {
-            return self.count(current, Some(current), None);
+        let Some((proposed, metric)) = highest else {
+            self.set_replicas_and_metrics(current, Some(current), None);
+            return;
         };
-        self.condition(
+        self.set_condition(
             "ScalingActive",
             true,
             "ValidMetricFound",
@@ -207,13 +237,13 @@ impl Plan {
 
         let behavior = spec.behavior.as_ref();
         let limits =
-            Limits { min: spec.min_replicas.unwrap_or(1), max: spec.max_replicas, behavior };
-        let limited = history.limit(limits, current, proposed, now.steady);
-        let (reason, message) = limited.able;
-        self.condition("AbleToScale", true, reason, message.into());
-        let (reason, message) = limited.limit;
-        self.condition("ScalingLimited", limited.is_limited, reason, message.into());
-        self.count(current, Some(limited.replicas), Some(statuses));
+            ScalingLimits { min: spec.min_replicas.unwrap_or(1), max: spec.max_replicas, behavior };
+        let limited = history.apply_limits(limits, current, proposed, now.monotonic);
+        let (reason, message) = limited.able_to_scale;
+        self.set_condition("AbleToScale", true, reason, message.into());
+        let (reason, message) = limited.scaling_limited;
+        self.set_condition("ScalingLimited", limited.is_limited, reason, message.into());
+        self.set_replicas_and_metrics(current, Some(limited.replicas), Some(statuses));
         if limited.replicas != current {
             let reason = match proposed {
                 _ if proposed > current => format!("{metric} above target"),
@@ -225,25 +255,27 @@ impl Plan {
     }
 }
 
-fn is_young(object: &ObjectMeta, now: Timestamp) -> bool {
+fn was_created_recently(object: &ObjectMeta, now: Timestamp) -> bool {
     let created = object.creation_timestamp.as_ref();
-    created.is_some_and(|time| skiff_clock::later(time.0, STARTING) > now)
+    created.is_some_and(|time| skiff_clock::later(time.0, STARTUP_PERIOD) > now)
 }
 
 /// `spec.replicas` of a scale.
-pub(super) fn replicas_of(scale: &Scale) -> i32 {
+pub(super) fn spec_replicas(scale: &Scale) -> i32 {
     scale.spec.as_ref().and_then(|spec| spec.replicas).unwrap_or(0)
 }
 
-fn tolerance_of(spec: &HorizontalPodAutoscalerSpec) -> Tolerance {
+fn tolerance_from_spec(spec: &HorizontalPodAutoscalerSpec) -> Tolerance {
     let behavior = spec.behavior.as_ref();
-    let read = |rules: Option<&HPAScalingRules>| {
-        let tolerance = parse_quantity(rules?.tolerance.as_ref()?)?;
-        Some(tolerance.as_f64())
+    let configured_tolerance = |rules: Option<&HPAScalingRules>| {
+        let quantity = rules?.tolerance.as_ref()?;
+        Some(parse_quantity(quantity)?.as_f64())
     };
+    let scale_down_rules = behavior.and_then(|behavior| behavior.scale_down.as_ref());
+    let scale_up_rules = behavior.and_then(|behavior| behavior.scale_up.as_ref());
     Tolerance {
-        down: read(behavior.and_then(|rules| rules.scale_down.as_ref())).unwrap_or(TOLERANCE),
-        up: read(behavior.and_then(|rules| rules.scale_up.as_ref())).unwrap_or(TOLERANCE),
+        down: configured_tolerance(scale_down_rules).unwrap_or(DEFAULT_TOLERANCE),
+        up: configured_tolerance(scale_up_rules).unwrap_or(DEFAULT_TOLERANCE),
     }
 }
 

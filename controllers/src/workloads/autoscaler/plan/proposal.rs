@@ -10,118 +10,141 @@ use skiff_api::quantity;
 use skiff_api::reasons;
 
 use crate::workloads::autoscaler::error::MetricError;
-use crate::workloads::autoscaler::metrics::Measured;
+use crate::workloads::autoscaler::metrics::Measurement;
 use crate::workloads::autoscaler::replicas::{
-    Goal, Usage, Workload, for_pods, for_share, for_value, requests,
+    CombinedUsage, PerPodTarget, ReadingsByPod, ScaledWorkload, replicas_for_average_value_target,
+    replicas_for_per_pod_metric, replicas_for_value_target, resource_requests_by_pod,
 };
 
 /// The replicas for which one metric asks.
-pub(super) struct Proposal {
+pub(super) struct ReplicaProposal {
     /// Their number.
     pub(super) replicas: i32,
     /// The measured value.
     pub(super) status: MetricStatus,
     /// The metric's name in events.
-    pub(super) name: String,
+    pub(super) metric_name: String,
 }
 
 /// Compares the measurement of a metric with its target.
-pub(super) fn propose(
+pub(super) fn propose_replicas(
     metric: &MetricSpec,
-    measured: Measured,
-    workload: Workload<'_>,
-) -> Result<Proposal, MetricError> {
+    measurement: Measurement,
+    workload: ScaledWorkload<'_>,
+) -> Result<ReplicaProposal, MetricError> {
     let type_ = metric.type_.clone();
     let status = MetricStatus { type_, ..MetricStatus::default() };
-    match measured {
-        Measured::PerPod(readings) => {
-            let (resource, container, target) = match metric {
-                MetricSpec { resource: Some(source), .. } => {
-                    (Some(&source.name), None, &source.target)
-                }
-                MetricSpec { container_resource: Some(source), .. } => {
-                    (Some(&source.name), Some(source.container.as_str()), &source.target)
-                }
-                MetricSpec { pods: Some(source), .. } => (None, None, &source.target),
-                _ => return Err("the metric has no source that is measured per pod".into()),
-            };
-            let goal = match (resource, target.average_utilization) {
-                (Some(resource), Some(percent)) if target.average_value.is_none() => {
-                    Goal::Utilization(percent, requests(workload.pods, resource, container)?)
-                }
-                _ => Goal::Average(goal(target.average_value.as_ref())?),
-            };
-            let is_cpu = resource.is_some_and(|resource| resource == "cpu");
-            let (replicas, usage) = for_pods(workload, &readings, &goal, is_cpu)?;
-            Ok(per_pod(metric, status, replicas, usage))
-        }
-        Measured::Single(value) => {
-            let (identifier, target) = match metric {
-                MetricSpec { object: Some(source), .. } => (&source.metric, &source.target),
-                MetricSpec { external: Some(source), .. } => (&source.metric, &source.target),
-                _ => return Err("the metric has no source that is a single value".into()),
-            };
-            let by_value = match &metric.object {
-                Some(_) => target.type_ == "Value" && target.value.is_some(),
-                None => target.average_value.is_none(),
-            };
-            let (replicas, current) = if by_value {
-                let replicas = for_value(workload, value, goal(target.value.as_ref())?)?;
-                let value = Some(quantity_of(value, None));
-                (replicas, MetricValueStatus { value, ..MetricValueStatus::default() })
-            } else {
-                let (replicas, share) =
-                    for_share(workload, value, goal(target.average_value.as_ref())?);
-                let average_value = Some(quantity_of(share, None));
-                (replicas, MetricValueStatus { average_value, ..MetricValueStatus::default() })
-            };
-            let identifier = identifier.clone();
-            let name = match &metric.object {
-                Some(source) => {
-                    format!("{} metric {}", source.described_object.kind, identifier.name)
-                }
-                None => format!("external metric {}", identifier.name),
-            };
-            let status = match &metric.object {
-                Some(source) => MetricStatus {
-                    object: Some(ObjectMetricStatus {
-                        described_object: source.described_object.clone(),
-                        metric: identifier,
-                        current,
-                    }),
-                    ..status
-                },
-                None => MetricStatus {
-                    external: Some(ExternalMetricStatus { metric: identifier, current }),
-                    ..status
-                },
-            };
-            Ok(Proposal { replicas, status, name })
-        }
+    match measurement {
+        Measurement::PerPod(readings) => propose_from_readings(metric, status, &readings, workload),
+        Measurement::Single(value) => propose_from_single_value(metric, status, value, workload),
     }
 }
 
+/// Proposes a number of replicas for a metric of the type `Resource`, `ContainerResource` or
+/// `Pods`. Such a metric has one reading for each pod.
+fn propose_from_readings(
+    metric: &MetricSpec,
+    status: MetricStatus,
+    readings: &ReadingsByPod,
+    workload: ScaledWorkload<'_>,
+) -> Result<ReplicaProposal, MetricError> {
+    let (resource, container, target) = match metric {
+        MetricSpec { resource: Some(source), .. } => (Some(&source.name), None, &source.target),
+        MetricSpec { container_resource: Some(source), .. } => {
+            (Some(&source.name), Some(source.container.as_str()), &source.target)
+        }
+        MetricSpec { pods: Some(source), .. } => (None, None, &source.target),
+        _ => return Err("the metric has no source that is measured per pod".into()),
+    };
+    let per_pod_target = match (resource, target.average_utilization) {
+        (Some(resource), Some(percent)) if target.average_value.is_none() => {
+            let requests = resource_requests_by_pod(workload.pods, resource, container)?;
+            PerPodTarget::Utilization(percent, requests)
+        }
+        _ => PerPodTarget::Average(target_in_thousandths(target.average_value.as_ref())?),
+    };
+    let is_cpu = resource.is_some_and(|resource| resource == "cpu");
+    let (replicas, usage) =
+        replicas_for_per_pod_metric(workload, readings, &per_pod_target, is_cpu)?;
+    Ok(build_per_pod_proposal(metric, status, replicas, usage))
+}
+
+/// Proposes a number of replicas for a metric of the type `Object` or `External`. Such a metric
+/// has a single `value`, in thousandths of its unit.
+fn propose_from_single_value(
+    metric: &MetricSpec,
+    mut status: MetricStatus,
+    value: i64,
+    workload: ScaledWorkload<'_>,
+) -> Result<ReplicaProposal, MetricError> {
+    let (identifier, target) = match metric {
+        MetricSpec { object: Some(source), .. } => (&source.metric, &source.target),
+        MetricSpec { external: Some(source), .. } => (&source.metric, &source.target),
+        _ => return Err("the metric has no source that is a single value".into()),
+    };
+
+    // The target applies either to the total value, or to each pod's share of the value.
+    let targets_total_value = match &metric.object {
+        Some(_) => target.type_ == "Value" && target.value.is_some(),
+        None => target.average_value.is_none(),
+    };
+    let mut current = MetricValueStatus::default();
+    let replicas = if targets_total_value {
+        let target_value = target_in_thousandths(target.value.as_ref())?;
+        let replicas = replicas_for_value_target(workload, value, target_value)?;
+        current.value = Some(quantity_from_thousandths(value, None));
+        replicas
+    } else {
+        let target_average = target_in_thousandths(target.average_value.as_ref())?;
+        let (replicas, value_per_pod) =
+            replicas_for_average_value_target(workload, value, target_average);
+        current.average_value = Some(quantity_from_thousandths(value_per_pod, None));
+        replicas
+    };
+
+    let metric_name = match &metric.object {
+        Some(source) => {
+            status.object = Some(ObjectMetricStatus {
+                described_object: source.described_object.clone(),
+                metric: identifier.clone(),
+                current,
+            });
+            format!("{} metric {}", source.described_object.kind, identifier.name)
+        }
+        None => {
+            status.external = Some(ExternalMetricStatus { metric: identifier.clone(), current });
+            format!("external metric {}", identifier.name)
+        }
+    };
+    Ok(ReplicaProposal { replicas, status, metric_name })
+}
+
 /// The proposal of a metric that is measured per pod.
-fn per_pod(metric: &MetricSpec, status: MetricStatus, replicas: i32, usage: Usage) -> Proposal {
-    let resource = metric.resource.as_ref().map(|source| source.name.as_str());
-    let resource =
-        resource.or(metric.container_resource.as_ref().map(|source| source.name.as_str()));
+fn build_per_pod_proposal(
+    metric: &MetricSpec,
+    status: MetricStatus,
+    replicas: i32,
+    usage: CombinedUsage,
+) -> ReplicaProposal {
+    let pod_resource = metric.resource.as_ref().map(|source| source.name.as_str());
+    let container_resource = metric.container_resource.as_ref().map(|source| source.name.as_str());
+    let resource = pod_resource.or(container_resource);
     let current = MetricValueStatus {
         average_utilization: usage.percent,
-        average_value: Some(quantity_of(usage.average, resource)),
+        average_value: Some(quantity_from_thousandths(usage.average, resource)),
         value: None,
     };
-    let share = if usage.percent.is_some() { " utilization (percentage of request)" } else { "" };
-    let (name, status) = match metric {
+    let suffix = if usage.percent.is_some() { " utilization (percentage of request)" } else { "" };
+    let (metric_name, status) = match metric {
         MetricSpec { resource: Some(source), .. } => (
-            format!("{} resource{share}", source.name),
+            format!("{} resource{suffix}", source.name),
             MetricStatus {
                 resource: Some(ResourceMetricStatus { name: source.name.clone(), current }),
                 ..status
             },
         ),
         MetricSpec { container_resource: Some(source), .. } => (
-            format!("{} container resource{share}", source.name),
+            format!("{} container resource{suffix}", source.name),
             MetricStatus {
                 container_resource: Some(ContainerResourceMetricStatus {
                     name: source.name.clone(),
@@ -139,40 +162,45 @@ fn per_pod(metric: &MetricSpec, status: MetricStatus, replicas: i32, usage: Usag
             (name, MetricStatus { pods, ..status })
         }
     };
-    Proposal { replicas, status, name }
+    ReplicaProposal { replicas, status, metric_name }
 }
 
 /// The target's value in thousandths.
-fn goal(target: Option<&Quantity>) -> Result<i64, MetricError> {
-    let goal = target.and_then(parse_quantity).map(quantity::Quantity::millis);
-    goal.filter(|goal| *goal > 0).ok_or_else(|| {
+fn target_in_thousandths(target: Option<&Quantity>) -> Result<i64, MetricError> {
+    let thousandths = target.and_then(parse_quantity).map(quantity::Quantity::millis);
+    thousandths.filter(|thousandths| *thousandths > 0).ok_or_else(|| {
         "invalid metric source: neither a value target nor an average value target was set".into()
     })
 }
 
 /// A quantity of thousandths; memory has binary suffixes.
-fn quantity_of(thousandths: i64, resource: Option<&str>) -> Quantity {
-    let whole = thousandths.checked_rem(1000) == Some(0);
+fn quantity_from_thousandths(thousandths: i64, resource: Option<&str>) -> Quantity {
+    let is_whole_number = thousandths.checked_rem(1000) == Some(0);
     let quantity = match resource {
-        Some("memory") if whole => quantity::Quantity::from_bytes(thousandths.saturating_div(1000)),
+        Some("memory") if is_whole_number => {
+            quantity::Quantity::from_bytes(thousandths.saturating_div(1000))
+        }
         _ => quantity::Quantity::from_millis(thousandths),
     };
     Quantity(quantity.to_string())
 }
 
 /// Reason and message of a metric that cannot be used.
-pub(super) fn failure_of(metric: &MetricSpec, error: String) -> (&'static str, String) {
-    let measure = |target: &MetricTarget| {
+pub(super) fn describe_metric_failure(
+    metric: &MetricSpec,
+    error: String,
+) -> (&'static str, String) {
+    let measured_quantity = |target: &MetricTarget| {
         if target.average_value.is_some() { "usage" } else { "utilization" }
     };
     match metric {
         MetricSpec { resource: Some(source), .. } => (
             reasons::FAILED_GET_RESOURCE_METRIC,
-            format!("failed to get {} {}: {error}", source.name, measure(&source.target)),
+            format!("failed to get {} {}: {error}", source.name, measured_quantity(&source.target)),
         ),
         MetricSpec { container_resource: Some(source), .. } => (
             reasons::FAILED_GET_CONTAINER_RESOURCE_METRIC,
-            format!("failed to get {} {}: {error}", source.name, measure(&source.target)),
+            format!("failed to get {} {}: {error}", source.name, measured_quantity(&source.target)),
         ),
         MetricSpec { pods: Some(_), .. } => (reasons::FAILED_GET_PODS_METRIC, error),
         MetricSpec { object: Some(_), .. } => (reasons::FAILED_GET_OBJECT_METRIC, error),

@@ -5,21 +5,21 @@ use serde_json::{Value, json};
 use super::*;
 use crate::testing;
 use crate::testing::{at, typed};
-use crate::workloads::autoscaler::replicas::{Reading, Readings};
+use crate::workloads::autoscaler::replicas::{Reading, ReadingsByPod};
 
-fn autoscaler(metrics: Value) -> HorizontalPodAutoscaler {
+fn autoscaler_with_metrics(metrics: Value) -> HorizontalPodAutoscaler {
     let spec = json!({ "minReplicas": 1, "maxReplicas": 10, "metrics": metrics,
         "scaleTargetRef": { "apiVersion": "apps/v1", "kind": "Deployment", "name": "web" } });
     HorizontalPodAutoscaler { metadata: testing::meta("web"), spec: typed(spec), status: None }
 }
 
-fn scale(replicas: i32) -> Scale {
+fn scale_with_replicas(replicas: i32) -> Scale {
     typed(json!({ "spec": { "replicas": replicas },
         "status": { "replicas": replicas, "selector": "app=web" } }))
 }
 
 /// Two ready pods that request 100m of CPU.
-fn pods() -> Vec<Arc<Pod>> {
+fn two_ready_pods() -> Vec<Arc<Pod>> {
     let pod = |name| {
         let mut pod = testing::ready_pod(name, at(0));
         pod.status.as_mut().unwrap().start_time = Some(meta::time(at(0)));
@@ -30,45 +30,68 @@ fn pods() -> Vec<Arc<Pod>> {
     vec![pod("web-0"), pod("web-1")]
 }
 
-fn per_pod(value: i64) -> Result<Measured, MetricError> {
-    let reading = Reading { value, at: at(990), window: Duration::from_secs(15) };
+fn per_pod_measurement(value: i64) -> Result<Measurement, MetricError> {
+    let reading = Reading { value, measured_at: at(990), window: Duration::from_secs(15) };
     let readings = ["web-0", "web-1"].map(|pod| (pod.to_owned(), reading));
-    Ok(Measured::PerPod(Readings::from(readings)))
+    Ok(Measurement::PerPod(ReadingsByPod::from(readings)))
 }
 
-fn planned(metrics: Value, measured: Vec<Result<Measured, MetricError>>) -> Plan {
-    let autoscaler = autoscaler(metrics);
-    let now = Now { wall: at(1000), steady: Instant::now() };
-    let mut history = History::new(2, now.steady);
-    let mut plan = Plan::new(&autoscaler, now.wall);
-    plan.with_metrics(&autoscaler, &scale(2), &pods(), measured, &mut history, now);
+fn plan_for_measurements(
+    metrics: Value,
+    measurements: Vec<Result<Measurement, MetricError>>,
+) -> AutoscalerPlan {
+    let autoscaler = autoscaler_with_metrics(metrics);
+    let now = CurrentTime { wall: at(1000), monotonic: Instant::now() };
+    let mut history = ScalingHistory::new(2, now.monotonic);
+    let mut plan = AutoscalerPlan::new(&autoscaler, now.wall);
+    plan.plan_from_metrics(
+        &autoscaler,
+        &scale_with_replicas(2),
+        &two_ready_pods(),
+        measurements,
+        &mut history,
+        now,
+    );
     plan
 }
 
-fn cpu(percent: i32) -> Value {
+fn cpu_utilization_metric(percent: i32) -> Value {
     json!({ "type": "Resource", "resource": { "name": "cpu",
         "target": { "type": "Utilization", "averageUtilization": percent } } })
 }
 
-fn external(target: Value) -> Value {
+fn external_metric(target: Value) -> Value {
     json!({ "type": "External", "external": { "metric": { "name": "queue" }, "target": target } })
 }
 
-fn reasons(plan: &Plan) -> Vec<&str> {
-    plan.status.conditions.iter().flatten().filter_map(|one| one.reason.as_deref()).collect()
+fn condition_reasons(plan: &AutoscalerPlan) -> Vec<&str> {
+    plan.status
+        .conditions
+        .iter()
+        .flatten()
+        .filter_map(|condition| condition.reason.as_deref())
+        .collect()
 }
 
 #[tokio::test]
 async fn the_metric_that_asks_for_the_most_decides() {
-    let metrics =
-        json!([cpu(50), external(json!({ "type": "AverageValue", "averageValue": "10" }))]);
-    let plan = planned(metrics.clone(), vec![per_pod(100), Ok(Measured::Single(25_000))]);
+    let metrics = json!([
+        cpu_utilization_metric(50),
+        external_metric(json!({ "type": "AverageValue", "averageValue": "10" }))
+    ]);
+    let plan = plan_for_measurements(
+        metrics.clone(),
+        vec![per_pod_measurement(100), Ok(Measurement::Single(25_000))],
+    );
     let reason = "cpu resource utilization (percentage of request) above target";
     assert_eq!(plan.rescale, Some((4, reason.into())));
     let metric = "the HPA was able to successfully calculate a replica count from cpu resource \
                   utilization (percentage of request)";
     assert_eq!(plan.status.conditions.as_ref().unwrap()[0].message.as_deref(), Some(metric));
-    assert_eq!(reasons(&plan), ["ValidMetricFound", "ReadyForNewScale", "DesiredWithinRange"]);
+    assert_eq!(
+        condition_reasons(&plan),
+        ["ValidMetricFound", "ReadyForNewScale", "DesiredWithinRange"]
+    );
     let current = serde_json::to_value(&plan.status.current_metrics).unwrap();
     let expected = json!([
         { "type": "Resource", "resource": { "name": "cpu",
@@ -78,21 +101,30 @@ async fn the_metric_that_asks_for_the_most_decides() {
     ]);
     assert_eq!(current, expected);
 
-    let plan = planned(metrics, vec![per_pod(100), Ok(Measured::Single(200_000))]);
+    let plan = plan_for_measurements(
+        metrics,
+        vec![per_pod_measurement(100), Ok(Measurement::Single(200_000))],
+    );
     assert_eq!(plan.rescale, Some((4, "external metric queue above target".into())));
-    assert_eq!(reasons(&plan)[2], "ScaleUpLimit");
+    assert_eq!(condition_reasons(&plan)[2], "ScaleUpLimit");
 }
 
 #[tokio::test]
 async fn a_metric_without_a_value_only_stops_scaling_down() {
-    let metrics = json!([cpu(50), external(json!({ "type": "Value", "value": "10" }))]);
+    let metrics = json!([
+        cpu_utilization_metric(50),
+        external_metric(json!({ "type": "Value", "value": "10" }))
+    ]);
     let broken = || Err("no metrics returned from external metrics API".into());
-    let plan = planned(metrics.clone(), vec![per_pod(100), broken()]);
+    let plan = plan_for_measurements(metrics.clone(), vec![per_pod_measurement(100), broken()]);
     assert_eq!(plan.rescale.as_ref().unwrap().0, 4);
     assert_eq!(plan.notices.len(), 1);
 
-    let plan = planned(metrics, vec![per_pod(10), broken()]);
-    assert_eq!((plan.rescale.clone(), reasons(&plan)), (None, vec!["FailedGetExternalMetric"]));
+    let plan = plan_for_measurements(metrics, vec![per_pod_measurement(10), broken()]);
+    assert_eq!(
+        (plan.rescale.clone(), condition_reasons(&plan)),
+        (None, vec!["FailedGetExternalMetric"])
+    );
     let expected = ["FailedGetExternalMetric", "FailedComputeMetricsReplicas"];
     let notices: Vec<&str> = plan.notices.iter().map(|notice| notice.reason).collect();
     assert_eq!(notices, expected);
@@ -101,14 +133,14 @@ async fn a_metric_without_a_value_only_stops_scaling_down() {
 }
 
 #[tokio::test]
-async fn every_source_reports_its_own_way() {
+async fn each_metric_type_has_its_own_status_and_reason() {
     let described = json!({ "apiVersion": "v1", "kind": "Service", "name": "web" });
     let average = json!({ "type": "AverageValue", "averageValue": "50m" });
     let cases = [
         (
             json!({ "type": "ContainerResource", "containerResource": { "name": "cpu",
                 "container": "web", "target": { "type": "Utilization", "averageUtilization": 50 } } }),
-            per_pod(60),
+            per_pod_measurement(60),
             "cpu container resource utilization (percentage of request) above target",
             json!({ "name": "cpu", "container": "web",
                 "current": { "averageUtilization": 60, "averageValue": "60m" } }),
@@ -116,29 +148,29 @@ async fn every_source_reports_its_own_way() {
         (
             json!({ "type": "Resource", "resource": { "name": "memory",
                 "target": { "type": "AverageValue", "averageValue": "1Mi" } } }),
-            per_pod(3 << 20 << 3),
+            per_pod_measurement(3 << 20 << 3),
             "",
             json!({ "name": "memory", "current": { "averageValue": "25165824m" } }),
         ),
         (
             json!({ "type": "Pods", "pods": { "metric": { "name": "hits" }, "target": average } }),
-            per_pod(60),
+            per_pod_measurement(60),
             "pods metric hits above target",
             json!({ "metric": { "name": "hits" }, "current": { "averageValue": "60m" } }),
         ),
         (
             json!({ "type": "Object", "object": { "metric": { "name": "hits" },
                 "describedObject": described, "target": { "type": "Value", "value": "2" } } }),
-            Ok(Measured::Single(3000)),
+            Ok(Measurement::Single(3000)),
             "Service metric hits above target",
             json!({ "metric": { "name": "hits" }, "describedObject": described,
                 "current": { "value": "3" } }),
         ),
     ];
     for (metric, measured, reason, expected) in cases {
-        let plan = planned(json!([metric]), vec![measured]);
-        let said = plan.rescale.as_ref().map_or("", |(_, reason)| reason.as_str());
-        assert_eq!(said, reason);
+        let plan = plan_for_measurements(json!([metric]), vec![measured]);
+        let actual_reason = plan.rescale.as_ref().map_or("", |(_, reason)| reason.as_str());
+        assert_eq!(actual_reason, reason);
         let status = serde_json::to_value(&plan.status.current_metrics).unwrap();
         let source = status[0].as_object().unwrap().iter().find(|(key, _)| *key != "type").unwrap();
         assert_eq!(*source.1, expected);
@@ -147,25 +179,25 @@ async fn every_source_reports_its_own_way() {
 
 #[test]
 fn bounds_come_before_metrics() {
-    let spec = autoscaler(json!([])).spec.unwrap();
+    let spec = autoscaler_with_metrics(json!([])).spec.unwrap();
     let spec = HorizontalPodAutoscalerSpec { min_replicas: Some(2), ..spec };
-    assert_eq!(need(&spec, 0), Need::Rest);
-    assert!(matches!(need(&spec, 1), Need::Bound(2, _)));
-    assert_eq!(need(&spec, 10), Need::Metrics);
-    assert!(matches!(need(&spec, 11), Need::Bound(10, _)));
+    assert_eq!(check_replica_bounds(&spec, 0), BoundsDecision::ScalingDisabled);
+    assert!(matches!(check_replica_bounds(&spec, 1), BoundsDecision::ScaleToBound(2, _)));
+    assert_eq!(check_replica_bounds(&spec, 10), BoundsDecision::FollowMetrics);
+    assert!(matches!(check_replica_bounds(&spec, 11), BoundsDecision::ScaleToBound(10, _)));
 }
 
 #[test]
 fn a_condition_keeps_its_time_while_its_status_stays() {
-    let mut plan = Plan::new(&autoscaler(json!([])), at(1));
-    plan.condition("AbleToScale", true, "SucceededGetScale", String::new());
+    let mut plan = AutoscalerPlan::new(&autoscaler_with_metrics(json!([])), at(1));
+    plan.set_condition("AbleToScale", true, "SucceededGetScale", String::new());
     plan.now = at(2);
-    plan.condition("AbleToScale", true, "ReadyForNewScale", String::new());
-    let since = |plan: &Plan| {
+    plan.set_condition("AbleToScale", true, "ReadyForNewScale", String::new());
+    let transition_time = |plan: &AutoscalerPlan| {
         let condition = &plan.status.conditions.as_ref().unwrap()[0];
         condition.last_transition_time.as_ref().unwrap().0
     };
-    assert_eq!(since(&plan), at(1));
-    plan.condition("AbleToScale", false, "FailedGetScale", String::new());
-    assert_eq!(since(&plan), at(2));
+    assert_eq!(transition_time(&plan), at(1));
+    plan.set_condition("AbleToScale", false, "FailedGetScale", String::new());
+    assert_eq!(transition_time(&plan), at(2));
 }

@@ -16,84 +16,96 @@ use crate::framework::events::Severity::{Normal, Warning};
 use crate::framework::meta;
 
 /// Annotation of a job: the time of its run.
-const SCHEDULED_AT: &str = "batch.kubernetes.io/cronjob-scheduled-timestamp";
+const SCHEDULED_AT_ANNOTATION: &str = "batch.kubernetes.io/cronjob-scheduled-timestamp";
 /// Number of missed runs above which a warning is recorded.
-const MANY_MISSED: usize = 100;
+const MISSED_RUNS_WARNING_THRESHOLD: usize = 100;
 
 /// The writes of one pass, in this order.
 #[derive(Debug, Default, PartialEq)]
-pub(super) struct Plan {
+pub(super) struct CronJobPlan {
     /// Running jobs to delete, because the new one takes their place.
     pub(super) replaced: Vec<Arc<Job>>,
-    pub(super) start: Option<Run>,
+    pub(super) start: Option<ScheduledRun>,
     /// The status, to which a started run is added.
     pub(super) status: CronJobStatus,
     pub(super) notices: Vec<Notice>,
     /// Finished jobs beyond the history limits.
     pub(super) expired: Vec<Arc<Job>>,
     /// Time until the next run.
-    pub(super) next: Option<Duration>,
+    pub(super) next_run_in: Option<Duration>,
 }
 
 #[derive(Debug, PartialEq)]
-pub(super) struct Run {
+pub(super) struct ScheduledRun {
     /// Its time in the schedule.
-    pub(super) at: Timestamp,
+    pub(super) scheduled_at: Timestamp,
     pub(super) job: Job,
 }
 
-/// Compares a CronJob with its jobs. `rescheduled` is the time at which its schedule
+/// Compares a CronJob with its jobs. `schedule_changed_at` is the time at which its schedule
 /// changed, if that is known.
-pub(super) fn plan(
+pub(super) fn plan_cron_job(
     cron: &CronJob,
     jobs: &[Arc<Job>],
-    rescheduled: Option<Timestamp>,
+    schedule_changed_at: Option<Timestamp>,
     now: Timestamp,
-) -> Plan {
-    let none = CronJobSpec::default();
-    let spec = cron.spec.as_ref().unwrap_or(&none);
-    let mut plan = Plan { status: cron.status.clone().unwrap_or_default(), ..Plan::default() };
-    plan.take_stock(cron, jobs);
-    plan.expired = beyond_history(spec, jobs);
+) -> CronJobPlan {
+    let default_spec = CronJobSpec::default();
+    let spec = cron.spec.as_ref().unwrap_or(&default_spec);
+    let mut plan =
+        CronJobPlan { status: cron.status.clone().unwrap_or_default(), ..CronJobPlan::default() };
+    plan.update_status_from_jobs(cron, jobs);
+    plan.expired = jobs_beyond_history_limits(spec, jobs);
     if !meta::is_deleting(&cron.metadata)
-        && let Err(notice) = plan.schedule(cron, spec, jobs, rescheduled, now)
+        && let Err(notice) = plan.plan_due_run(cron, spec, jobs, schedule_changed_at, now)
     {
         plan.notices.push(notice);
     }
     plan
 }
 
-impl Plan {
+impl CronJobPlan {
     /// Brings the status up to date with the jobs that exist.
-    fn take_stock(&mut self, cron: &CronJob, jobs: &[Arc<Job>]) {
-        let recorded = last_run(cron);
+    fn update_status_from_jobs(&mut self, cron: &CronJob, jobs: &[Arc<Job>]) {
+        let last_recorded = last_recorded_run(cron);
         for job in jobs {
             let name = meta::name(&job.metadata);
-            let run = run_of(meta::name(&cron.metadata), job).filter(|at| Some(*at) > recorded);
-            if let Some(at) = run.filter(|at| Some(*at) > time_of(&self.status)) {
-                self.status.last_schedule_time = Some(meta::time(at));
+
+            // The stored status lacks this Job's run if an earlier pass could not write the status.
+            let scheduled_at = scheduled_time_of_job(meta::name(&cron.metadata), job);
+            let unrecorded_run = scheduled_at.filter(|time| Some(*time) > last_recorded);
+            if let Some(time) = unrecorded_run
+                && Some(time) > last_schedule_time(&self.status)
+            {
+                self.status.last_schedule_time = Some(meta::time(time));
             }
+
             let active = self.status.active.get_or_insert_default();
-            let listed = active.iter().position(|known| known.uid == job.metadata.uid);
-            match (job::end_of(job), listed) {
-                (Some(end), listed) => {
-                    if let Some(at) = listed {
-                        active.remove(at);
+            let position_in_active =
+                active.iter().position(|reference| reference.uid == job.metadata.uid);
+            match (job::end_of(job), position_in_active) {
+                // The Job has finished.
+                (Some(end), _) => {
+                    if let Some(position) = position_in_active {
+                        active.remove(position);
                         let message =
                             format!("Saw completed job: {name}, condition: {}", end.type_);
                         self.notices.push(Notice::new(Normal, "SawCompletedJob", message));
                     }
-                    let completed =
+                    let completed_at =
                         job.status.as_ref().and_then(|status| status.completion_time.as_ref());
                     if end.type_ == "Complete"
-                        && completed > self.status.last_successful_time.as_ref()
+                        && completed_at > self.status.last_successful_time.as_ref()
                     {
-                        self.status.last_successful_time = completed.cloned();
+                        self.status.last_successful_time = completed_at.cloned();
                     }
                 }
+                // The Job is running, and the status already lists it.
                 (None, Some(_)) => {}
-                // An earlier pass started it and could not write the status.
-                (None, None) if run.is_some() => active.push(meta::object_reference(&**job)),
+                // An earlier pass started the Job, but could not write the status.
+                (None, None) if unrecorded_run.is_some() => {
+                    active.push(meta::object_reference(&**job))
+                }
                 (None, None) if meta::is_deleting(&job.metadata) => {}
                 (None, None) => {
                     let message =
@@ -102,28 +114,31 @@ impl Plan {
                 }
             }
         }
-        let active = self.status.active.take().unwrap_or_default();
-        let (active, missing): (Vec<_>, Vec<_>) = (active.into_iter())
-            .partition(|known| jobs.iter().any(|job| job.metadata.uid == known.uid));
-        for job in missing {
-            let name = job.name.unwrap_or_default();
+
+        // Remove the references to Jobs that no longer exist.
+        let references = self.status.active.take().unwrap_or_default();
+        let (existing, missing): (Vec<_>, Vec<_>) = references
+            .into_iter()
+            .partition(|reference| jobs.iter().any(|job| job.metadata.uid == reference.uid));
+        for reference in missing {
+            let name = reference.name.unwrap_or_default();
             let message = format!("Active job went missing: {name}");
             self.notices.push(Notice::new(Normal, "MissingJob", message));
         }
-        self.status.active = Some(active).filter(|active| !active.is_empty());
+        self.status.active = (!existing.is_empty()).then_some(existing);
     }
 
     /// Finds the run that is due and the time of the next one, or the reason why there
     /// is none.
-    fn schedule(
+    fn plan_due_run(
         &mut self,
         cron: &CronJob,
         spec: &CronJobSpec,
         jobs: &[Arc<Job>],
-        rescheduled: Option<Timestamp>,
+        schedule_changed_at: Option<Timestamp>,
         now: Timestamp,
     ) -> Result<(), Notice> {
-        let zone = zone_of(spec)?;
+        let zone = schedule_time_zone(spec)?;
         if spec.suspend == Some(true) {
             return Ok(());
         }
@@ -132,30 +147,41 @@ impl Plan {
             let message = format!("unparseable schedule: {text:?} : {error}");
             Notice::new(Warning, reasons::UNPARSEABLE_SCHEDULE, message)
         })?;
-        let created = cron.metadata.creation_timestamp.as_ref().map(|time| time.0);
-        let since = time_of(&self.status).or(created).max(rescheduled).unwrap_or(now);
+
+        // Runs count from the last run, or from the CronJob's creation if it has never run.
+        // If the schedule was changed later, runs count from that change.
+        let created_at = cron.metadata.creation_timestamp.as_ref().map(|time| time.0);
+        let last_run_or_creation = last_schedule_time(&self.status).or(created_at);
+        let since = last_run_or_creation.max(schedule_changed_at).unwrap_or(now);
         let times = Times { schedule: &schedule, zone: &zone, since };
-        let next = times.after(now).next().ok_or_else(|| {
+        let next_run = times.after(now).next().ok_or_else(|| {
             let message = format!("invalid schedule: {text} : it has no time in the next years");
             Notice::new(Warning, reasons::INVALID_SCHEDULE, message)
         })?;
-        self.next = Some(skiff_clock::elapsed(now, next));
+        self.next_run_in = Some(skiff_clock::elapsed(now, next_run));
 
         let Some(due) = times.last(now) else { return Ok(()) };
-        let name = job_name(meta::name(&cron.metadata), due);
+        let name = job_name_for_run(meta::name(&cron.metadata), due);
         if jobs.iter().any(|job| meta::name(&job.metadata) == name) {
             // `@every 10s`: there is at most one run per minute.
             return Ok(());
         }
-        let deadline = spec.starting_deadline_seconds.map(meta::seconds);
-        let earliest = deadline.map_or(since, |limit| skiff_clock::earlier(now, limit).max(since));
+
+        // A run that is older than `startingDeadlineSeconds` is not started any more.
+        let starting_deadline = spec.starting_deadline_seconds.map(meta::seconds);
+        let earliest = match starting_deadline {
+            Some(deadline) => skiff_clock::earlier(now, deadline).max(since),
+            None => since,
+        };
         if due <= earliest {
-            let at = due.strftime("%a, %d %b %Y %H:%M:%S +0000");
-            let message = format!("Missed scheduled time to start a job: {at}");
+            let due_text = due.strftime("%a, %d %b %Y %H:%M:%S +0000");
+            let message = format!("Missed scheduled time to start a job: {due_text}");
             return Err(Notice::new(Warning, reasons::MISS_SCHEDULE, message));
         }
-        let missed = times.after(earliest).take_while(|at| *at <= now);
-        if missed.take(MANY_MISSED.saturating_add(1)).count() > MANY_MISSED {
+        let missed_runs = times.after(earliest).take_while(|time| *time <= now);
+        let missed_count =
+            missed_runs.take(MISSED_RUNS_WARNING_THRESHOLD.saturating_add(1)).count();
+        if missed_count > MISSED_RUNS_WARNING_THRESHOLD {
             let message = "too many missed start times. Set or decrease \
                            .spec.startingDeadlineSeconds or check clock skew";
             self.notices.push(Notice::new(Warning, "TooManyMissedTimes", message.into()));
@@ -169,11 +195,13 @@ impl Plan {
                 }
                 // A job is the only trace of a run that the stored status lacks. This
                 // pass writes the status, which queues the pass that replaces the job.
-                Some("Replace") if time_of(&self.status) > last_run(cron) => return Ok(()),
+                Some("Replace") if last_schedule_time(&self.status) > last_recorded_run(cron) => {
+                    return Ok(());
+                }
                 Some("Replace") => {
                     let active = self.status.active.take().unwrap_or_default();
                     let is_active = |job: &&Arc<Job>| {
-                        active.iter().any(|known| known.uid == job.metadata.uid)
+                        active.iter().any(|reference| reference.uid == job.metadata.uid)
                             && !meta::is_deleting(&job.metadata)
                     };
                     self.replaced = jobs.iter().filter(is_active).cloned().collect();
@@ -181,14 +209,17 @@ impl Plan {
                 _ => {}
             }
         }
-        self.start = Some(Run { at: due, job: new_job(cron, spec, name, due, &zone) });
+        self.start = Some(ScheduledRun {
+            scheduled_at: due,
+            job: build_job_for_run(cron, spec, name, due, &zone),
+        });
         Ok(())
     }
 }
 
 /// The time zone of the schedule. Without one it is UTC, whatever the zone of the
 /// machine: another master may have another.
-fn zone_of(spec: &CronJobSpec) -> Result<TimeZone, Notice> {
+fn schedule_time_zone(spec: &CronJobSpec) -> Result<TimeZone, Notice> {
     let Some(name) = &spec.time_zone else { return Ok(TimeZone::UTC) };
     time_zone(name).ok_or_else(|| {
         let message = format!("invalid timeZone: {name:?}: unknown time zone {name}");
@@ -197,72 +228,84 @@ fn zone_of(spec: &CronJobSpec) -> Result<TimeZone, Notice> {
 }
 
 /// The finished jobs that the history limits leave no room for, the oldest first.
-fn beyond_history(spec: &CronJobSpec, jobs: &[Arc<Job>]) -> Vec<Arc<Job>> {
+fn jobs_beyond_history_limits(spec: &CronJobSpec, jobs: &[Arc<Job>]) -> Vec<Arc<Job>> {
     let limits = [
         ("Complete", spec.successful_jobs_history_limit),
         ("Failed", spec.failed_jobs_history_limit),
     ];
-    let mut beyond = Vec::new();
-    for (end, limit) in limits {
+    let mut expired_jobs = Vec::new();
+    for (condition_type, limit) in limits {
         let Some(limit) = limit else { continue };
-        let ended = |job: &&Arc<Job>| job::end_of(job).is_some_and(|known| known.type_ == end);
-        let mut finished: Vec<&Arc<Job>> = jobs.iter().filter(ended).collect();
+        let has_condition =
+            |job: &&Arc<Job>| job::end_of(job).is_some_and(|end| end.type_ == condition_type);
+        let mut finished: Vec<&Arc<Job>> = jobs.iter().filter(has_condition).collect();
+
+        // Sort the oldest Jobs first. A Job without a start time counts as the newest.
         finished.sort_by_key(|job| {
             let start = job.status.as_ref().and_then(|status| status.start_time.as_ref());
             (start.is_none(), start.map(|time| time.0), meta::name(&job.metadata))
         });
-        let kept = usize::try_from(limit).unwrap_or(0);
-        finished.truncate(finished.len().saturating_sub(kept));
-        beyond
-            .extend(finished.into_iter().filter(|job| !meta::is_deleting(&job.metadata)).cloned());
+        let jobs_to_keep = usize::try_from(limit).unwrap_or(0);
+        let excess_count = finished.len().saturating_sub(jobs_to_keep);
+        let oldest = finished.into_iter().take(excess_count);
+        expired_jobs.extend(oldest.filter(|job| !meta::is_deleting(&job.metadata)).cloned());
     }
-    beyond
+    expired_jobs
 }
 
 /// Adds a started run to the status.
-pub(super) fn record(status: &mut CronJobStatus, job: &Job, at: Timestamp) {
+pub(super) fn record_started_run(status: &mut CronJobStatus, job: &Job, scheduled_at: Timestamp) {
     let active = status.active.get_or_insert_default();
-    if job::end_of(job).is_none() && active.iter().all(|known| known.uid != job.metadata.uid) {
+    let is_listed = active.iter().any(|reference| reference.uid == job.metadata.uid);
+    if job::end_of(job).is_none() && !is_listed {
         active.push(meta::object_reference(job));
     }
     status.active.take_if(|active| active.is_empty());
-    status.last_schedule_time = Some(meta::time(at));
+    status.last_schedule_time = Some(meta::time(scheduled_at));
 }
 
 /// The time of the latest run that the CronJob's status records.
-pub(super) fn last_run(cron: &CronJob) -> Option<Timestamp> {
-    time_of(cron.status.as_ref()?)
+pub(super) fn last_recorded_run(cron: &CronJob) -> Option<Timestamp> {
+    last_schedule_time(cron.status.as_ref()?)
 }
 
-fn time_of(status: &CronJobStatus) -> Option<Timestamp> {
+fn last_schedule_time(status: &CronJobStatus) -> Option<Timestamp> {
     status.last_schedule_time.as_ref().map(|time| time.0)
 }
 
-/// The time of the run of the CronJob `cron` for which this job was created; `None`
+/// The time of the run of the CronJob `cron_job_name` for which this job was created; `None`
 /// for a job that somebody else created.
-pub(super) fn run_of(cron: &str, job: &Job) -> Option<Timestamp> {
-    let at: Timestamp = meta::annotation(&job.metadata, SCHEDULED_AT)?.parse().ok()?;
-    (meta::name(&job.metadata) == job_name(cron, at)).then_some(at)
+pub(super) fn scheduled_time_of_job(cron_job_name: &str, job: &Job) -> Option<Timestamp> {
+    let scheduled_at: Timestamp =
+        meta::annotation(&job.metadata, SCHEDULED_AT_ANNOTATION)?.parse().ok()?;
+    (meta::name(&job.metadata) == job_name_for_run(cron_job_name, scheduled_at))
+        .then_some(scheduled_at)
 }
 
 /// Name of the job of a run: unique per minute, so that the server refuses a second one.
-fn job_name(cron: &str, at: Timestamp) -> String {
-    format!("{cron}-{}", at.as_second().div_euclid(60))
+fn job_name_for_run(cron_job_name: &str, scheduled_at: Timestamp) -> String {
+    format!("{cron_job_name}-{}", scheduled_at.as_second().div_euclid(60))
 }
 
-fn new_job(
+fn build_job_for_run(
     cron: &CronJob,
     spec: &CronJobSpec,
     name: String,
-    at: Timestamp,
+    scheduled_at: Timestamp,
     zone: &TimeZone,
 ) -> Job {
     let template = spec.job_template.metadata.clone().unwrap_or_default();
     let mut annotations = template.annotations.unwrap_or_default();
-    let wall = at.to_zoned(zone.clone());
-    let offset =
-        if wall.offset().is_zero() { "Z".into() } else { wall.strftime("%:z").to_string() };
-    annotations.insert(SCHEDULED_AT.into(), format!("{}{offset}", wall.strftime("%FT%T")));
+    let local_time = scheduled_at.to_zoned(zone.clone());
+    let offset = if local_time.offset().is_zero() {
+        "Z".into()
+    } else {
+        local_time.strftime("%:z").to_string()
+    };
+    annotations.insert(
+        SCHEDULED_AT_ANNOTATION.into(),
+        format!("{}{offset}", local_time.strftime("%FT%T")),
+    );
     Job {
         metadata: ObjectMeta {
             name: Some(name),

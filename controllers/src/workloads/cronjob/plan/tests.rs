@@ -11,63 +11,67 @@ use crate::testing;
 use crate::testing::{at, typed};
 
 /// 2026-03-28 00:00, the day before clocks change in Berlin.
-const START: i64 = 1_774_656_000;
+const START_SECOND: i64 = 1_774_656_000;
 
-struct World {
+struct Simulation {
     cron: CronJob,
     jobs: Vec<Job>,
     now: i64,
     /// The times of all runs that were ever started.
     started: BTreeSet<Timestamp>,
     reasons: Vec<&'static str>,
-    made: usize,
+    created_jobs: usize,
 }
 
-impl World {
+impl Simulation {
     fn new(spec: Value) -> Self {
-        let mut with = json!({ "jobTemplate": { "spec": { "template": {} } },
+        let mut full_spec = json!({ "jobTemplate": { "spec": { "template": {} } },
             "successfulJobsHistoryLimit": 3, "failedJobsHistoryLimit": 1 });
         for (name, value) in spec.as_object().unwrap() {
-            with[name] = value.clone();
+            full_spec[name] = value.clone();
         }
         let mut metadata = testing::meta("tick");
-        metadata.creation_timestamp = Some(meta::time(at(START)));
-        let cron = CronJob { metadata, spec: typed(with), status: None };
+        metadata.creation_timestamp = Some(meta::time(at(START_SECOND)));
+        let cron = CronJob { metadata, spec: typed(full_spec), status: None };
         let jobs = Vec::new();
         let started = BTreeSet::new();
         let reasons = Vec::new();
-        Self { cron, jobs, now: START, started, reasons, made: 0 }
+        Self { cron, jobs, now: START_SECOND, started, reasons, created_jobs: 0 }
     }
 
-    fn plan(&self) -> Plan {
+    fn plan(&self) -> CronJobPlan {
         let jobs: Vec<Arc<Job>> = self.jobs.iter().cloned().map(Arc::new).collect();
-        plan(&self.cron, &jobs, None, at(self.now))
+        plan_cron_job(&self.cron, &jobs, None, at(self.now))
     }
 
     /// Runs a pass that dies after this many writes.
     fn pass(&mut self, mut writes: usize) -> Option<Duration> {
         let mut may_write = || {
-            let may = writes > 0;
+            let is_allowed = writes > 0;
             writes = writes.saturating_sub(1);
-            may
+            is_allowed
         };
         let mut plan = self.plan();
         for job in &plan.replaced {
             if !may_write() {
                 return None;
             }
-            self.jobs.retain(|known| known.metadata.uid != job.metadata.uid);
+            self.jobs.retain(|existing| existing.metadata.uid != job.metadata.uid);
         }
         if let Some(run) = &plan.start {
             if !may_write() {
                 return None;
             }
             let mut job = run.job.clone();
-            assert!(self.jobs.iter().all(|known| known.metadata.name != job.metadata.name));
-            assert!(self.started.insert(run.at), "the run of {} started twice", run.at);
-            self.made += 1;
-            job.metadata.uid = Some(format!("uid-{}", self.made));
-            record(&mut plan.status, &job, run.at);
+            assert!(self.jobs.iter().all(|existing| existing.metadata.name != job.metadata.name));
+            assert!(
+                self.started.insert(run.scheduled_at),
+                "the run of {} started twice",
+                run.scheduled_at
+            );
+            self.created_jobs += 1;
+            job.metadata.uid = Some(format!("uid-{}", self.created_jobs));
+            record_started_run(&mut plan.status, &job, run.scheduled_at);
             self.jobs.push(job);
         }
         if self.cron.status.as_ref() != Some(&plan.status) {
@@ -81,18 +85,18 @@ impl World {
             if !may_write() {
                 return None;
             }
-            self.jobs.retain(|known| known.metadata.uid != job.metadata.uid);
+            self.jobs.retain(|existing| existing.metadata.uid != job.metadata.uid);
         }
-        plan.next
+        plan.next_run_in
     }
 
-    fn advance(&mut self, seconds: i64) -> Option<Duration> {
+    fn advance_clock_and_pass(&mut self, seconds: i64) -> Option<Duration> {
         self.now += seconds;
         self.pass(usize::MAX)
     }
 
     /// Ends the nth job that runs.
-    fn end(&mut self, nth: usize, condition: &str) {
+    fn finish_job(&mut self, nth: usize, condition: &str) {
         let now = at(self.now).to_string();
         if let Some(job) = self.jobs.iter_mut().filter(|job| job::end_of(job).is_none()).nth(nth) {
             job.status = typed(json!({
@@ -104,40 +108,53 @@ impl World {
 
     /// Deletes the nth finished job, as the Job controller does after its
     /// `ttlSecondsAfterFinished`.
-    fn expire(&mut self, nth: usize) {
-        let recorded = last_run(&self.cron);
-        let may = |job: &&Job| job::end_of(job).is_some() && run_of("tick", job) <= recorded;
-        if let Some(uid) = self.jobs.iter().filter(may).nth(nth).map(|job| job.metadata.uid.clone())
+    fn expire_finished_job(&mut self, nth: usize) {
+        let recorded = last_recorded_run(&self.cron);
+        let may_be_deleted = |job: &&Job| {
+            job::end_of(job).is_some() && scheduled_time_of_job("tick", job) <= recorded
+        };
+        if let Some(uid) =
+            self.jobs.iter().filter(may_be_deleted).nth(nth).map(|job| job.metadata.uid.clone())
         {
             self.jobs.retain(|job| job.metadata.uid != uid);
         }
     }
 
-    fn running(&self) -> usize {
+    fn running_job_count(&self) -> usize {
         self.jobs.iter().filter(|job| job::end_of(job).is_none()).count()
     }
 
-    fn active(&self) -> usize {
+    fn active_job_count(&self) -> usize {
         self.cron.status.as_ref().unwrap().active.as_ref().map_or(0, Vec::len)
     }
 }
 
 #[test]
 fn a_run_starts_on_time_and_is_recorded() {
-    let mut world = World::new(json!({ "schedule": "*/5 * * * *", "timeZone": "Europe/Berlin" }));
+    let mut world =
+        Simulation::new(json!({ "schedule": "*/5 * * * *", "timeZone": "Europe/Berlin" }));
     assert_eq!(world.pass(9), Some(Duration::from_secs(300)));
-    assert_eq!(world.advance(299), Some(Duration::from_secs(1)));
+    assert_eq!(world.advance_clock_and_pass(299), Some(Duration::from_secs(1)));
     assert!(world.jobs.is_empty());
-    assert_eq!(world.advance(1), Some(Duration::from_secs(300)));
+    assert_eq!(world.advance_clock_and_pass(1), Some(Duration::from_secs(300)));
     let job = &world.jobs[0];
-    assert_eq!(meta::name(&job.metadata), format!("tick-{}", (START + 300) / 60));
-    assert_eq!(meta::annotation(&job.metadata, SCHEDULED_AT), Some("2026-03-28T01:05:00+01:00"));
-    assert_eq!((world.active(), last_run(&world.cron)), (1, Some(at(START + 300))));
+    assert_eq!(meta::name(&job.metadata), format!("tick-{}", (START_SECOND + 300) / 60));
+    assert_eq!(
+        meta::annotation(&job.metadata, SCHEDULED_AT_ANNOTATION),
+        Some("2026-03-28T01:05:00+01:00")
+    );
+    assert_eq!(
+        (world.active_job_count(), last_recorded_run(&world.cron)),
+        (1, Some(at(START_SECOND + 300)))
+    );
     world.now += 60;
-    world.end(0, "Complete");
+    world.finish_job(0, "Complete");
     world.pass(9);
     let successful = world.cron.status.as_ref().unwrap().last_successful_time.clone();
-    assert_eq!((world.active(), successful), (0, Some(meta::time(at(START + 360)))));
+    assert_eq!(
+        (world.active_job_count(), successful),
+        (0, Some(meta::time(at(START_SECOND + 360))))
+    );
     assert_eq!(world.reasons, ["SawCompletedJob"]);
 }
 
@@ -148,10 +165,11 @@ fn concurrency_policies() {
         ("Forbid", 1, 1, vec!["JobAlreadyActive"]),
         ("Replace", 1, 2, vec![]),
     ] {
-        let mut world = World::new(json!({ "schedule": "* * * * *", "concurrencyPolicy": policy }));
-        world.advance(60);
-        world.advance(60);
-        let counts = (world.running(), world.active(), world.started.len());
+        let mut world =
+            Simulation::new(json!({ "schedule": "* * * * *", "concurrencyPolicy": policy }));
+        world.advance_clock_and_pass(60);
+        world.advance_clock_and_pass(60);
+        let counts = (world.running_job_count(), world.active_job_count(), world.started.len());
         assert_eq!(counts, (running, running, started), "{policy}");
         assert_eq!(world.reasons, reasons, "{policy}");
     }
@@ -159,53 +177,57 @@ fn concurrency_policies() {
 
 #[test]
 fn a_job_is_replaced_only_after_its_run_is_recorded() {
-    let mut world = World::new(json!({ "schedule": "* * * * *", "concurrencyPolicy": "Replace" }));
+    let mut world =
+        Simulation::new(json!({ "schedule": "* * * * *", "concurrencyPolicy": "Replace" }));
     // Two passes die after their first write, and then the clock is set back.
     for _ in 0..2 {
         world.now += 60;
         world.pass(1);
     }
-    assert_eq!((world.running(), last_run(&world.cron)), (1, Some(at(START + 60))));
-    world.advance(-60);
+    assert_eq!(
+        (world.running_job_count(), last_recorded_run(&world.cron)),
+        (1, Some(at(START_SECOND + 60)))
+    );
+    world.advance_clock_and_pass(-60);
     assert_eq!(world.started.len(), 1);
-    world.advance(60);
-    assert_eq!((world.running(), world.started.len()), (1, 2));
+    world.advance_clock_and_pass(60);
+    assert_eq!((world.running_job_count(), world.started.len()), (1, 2));
 }
 
 #[test]
 fn missed_runs() {
-    let every_minute = |more: Value| {
+    let every_minute = |extra_fields: Value| {
         let mut spec = json!({ "schedule": "* * * * *" });
-        spec.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
-        World::new(spec)
+        spec.as_object_mut().unwrap().extend(extra_fields.as_object().unwrap().clone());
+        Simulation::new(spec)
     };
     let mut world = every_minute(json!({}));
-    world.advance(90 * 60 + 20);
-    assert_eq!(world.started, [at(START + 90 * 60)].into(), "the latest one");
+    world.advance_clock_and_pass(90 * 60 + 20);
+    assert_eq!(world.started, [at(START_SECOND + 90 * 60)].into(), "the latest one");
     assert!(world.reasons.is_empty());
-    world.advance(101 * 60);
+    world.advance_clock_and_pass(101 * 60);
     assert_eq!((world.started.len(), world.reasons.as_slice()), (2, &["TooManyMissedTimes"][..]));
 
     let mut world = every_minute(json!({ "startingDeadlineSeconds": 15 }));
-    world.advance(9 * 60 + 20);
+    world.advance_clock_and_pass(9 * 60 + 20);
     assert_eq!((world.started.len(), world.reasons.as_slice()), (0, &["MissSchedule"][..]));
-    world.advance(45);
-    assert_eq!(world.started, [at(START + 600)].into());
+    world.advance_clock_and_pass(45);
+    assert_eq!(world.started, [at(START_SECOND + 600)].into());
 
     let mut world = every_minute(json!({ "suspend": true }));
-    assert_eq!(world.advance(600), None);
+    assert_eq!(world.advance_clock_and_pass(600), None);
     world.cron.spec.as_mut().unwrap().suspend = Some(false);
-    world.advance(30);
-    assert_eq!(world.started, [at(START + 600)].into(), "it resumes with the latest one");
+    world.advance_clock_and_pass(30);
+    assert_eq!(world.started, [at(START_SECOND + 600)].into(), "it resumes with the latest one");
 }
 
 #[test]
 fn a_new_schedule_begins_when_it_is_set() {
-    let mut world = World::new(json!({ "schedule": "0 12 * * *" }));
+    let mut world = Simulation::new(json!({ "schedule": "0 12 * * *" }));
     world.now += 15 * 3600;
-    let plan = |rescheduled| plan(&world.cron, &[], rescheduled, at(world.now)).start;
+    let plan = |rescheduled| plan_cron_job(&world.cron, &[], rescheduled, at(world.now)).start;
     assert!(plan(Some(at(world.now))).is_none());
-    assert!(plan(Some(at(START + 3600))).is_some());
+    assert!(plan(Some(at(START_SECOND + 3600))).is_some());
 }
 
 #[test]
@@ -215,54 +237,54 @@ fn schedules_that_cannot_run_say_why() {
         (json!({ "schedule": "0 0 30 2 *" }), "InvalidSchedule"),
         (json!({ "schedule": "* * * * *", "timeZone": "Mars/Olympus" }), "UnknownTimeZone"),
     ] {
-        let mut world = World::new(spec);
-        assert_eq!(world.advance(600), None);
+        let mut world = Simulation::new(spec);
+        assert_eq!(world.advance_clock_and_pass(600), None);
         assert_eq!(world.reasons, [reason]);
     }
 }
 
 #[test]
 fn the_history_keeps_the_newest_jobs_of_each_kind() {
-    let mut world = World::new(json!({ "schedule": "* * * * *" }));
+    let mut world = Simulation::new(json!({ "schedule": "* * * * *" }));
     for condition in ["Failed", "Complete", "Complete", "Failed", "Complete", "Complete"] {
-        world.advance(60);
-        world.end(0, condition);
+        world.advance_clock_and_pass(60);
+        world.finish_job(0, condition);
     }
     world.pass(99);
     let minutes: Vec<i64> = (world.jobs.iter())
-        .map(|job| (run_of("tick", job).unwrap().as_second() - START) / 60)
+        .map(|job| (scheduled_time_of_job("tick", job).unwrap().as_second() - START_SECOND) / 60)
         .collect();
     assert_eq!(minutes, [3, 4, 5, 6]);
 }
 
 #[test]
 fn jobs_of_others_are_reported_and_left_alone() {
-    let mut world = World::new(json!({ "schedule": "0 0 1 1 *" }));
+    let mut world = Simulation::new(json!({ "schedule": "0 0 1 1 *" }));
     world.jobs.push(Job { metadata: testing::meta("by-hand"), ..Job::default() });
     world.pass(9);
-    assert_eq!((world.active(), world.reasons.as_slice()), (0, &["UnexpectedJob"][..]));
+    assert_eq!((world.active_job_count(), world.reasons.as_slice()), (0, &["UnexpectedJob"][..]));
 
-    let mut world = World::new(json!({ "schedule": "* * * * *" }));
-    world.advance(60);
+    let mut world = Simulation::new(json!({ "schedule": "* * * * *" }));
+    world.advance_clock_and_pass(60);
     world.jobs.clear();
-    world.advance(1);
-    assert_eq!((world.active(), world.reasons.as_slice()), (0, &["MissingJob"][..]));
+    world.advance_clock_and_pass(1);
+    assert_eq!((world.active_job_count(), world.reasons.as_slice()), (0, &["MissingJob"][..]));
 }
 
 #[derive(Debug, Clone)]
-enum Event {
+enum SimulationEvent {
     /// Time passes, or the clock is set; then a pass dies after this many writes.
     Pass(i64, usize),
     End(usize, bool),
     Expire(usize),
 }
 
-fn event() -> impl Strategy<Value = Event> {
+fn arbitrary_event() -> impl Strategy<Value = SimulationEvent> {
     prop_oneof![
-        4 => (0..400_i64, 0..6_usize).prop_map(|(seconds, writes)| Event::Pass(seconds, writes)),
-        1 => (-4000..9000_i64, 0..6_usize).prop_map(|(seconds, writes)| Event::Pass(seconds, writes)),
-        3 => (0..3_usize, any::<bool>()).prop_map(|(nth, succeeds)| Event::End(nth, succeeds)),
-        1 => (0..3_usize).prop_map(Event::Expire),
+        4 => (0..400_i64, 0..6_usize).prop_map(|(seconds, writes)| SimulationEvent::Pass(seconds, writes)),
+        1 => (-4000..9000_i64, 0..6_usize).prop_map(|(seconds, writes)| SimulationEvent::Pass(seconds, writes)),
+        3 => (0..3_usize, any::<bool>()).prop_map(|(nth, succeeds)| SimulationEvent::End(nth, succeeds)),
+        1 => (0..3_usize).prop_map(SimulationEvent::Expire),
     ]
 }
 
@@ -270,39 +292,39 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
     #[test]
     fn no_run_is_lost_or_doubled(
-        events in proptest::collection::vec(event(), 1..60),
+        events in proptest::collection::vec(arbitrary_event(), 1..60),
         schedule in prop_oneof!["\\*/2 \\* \\* \\* \\*", "7 \\* \\* \\* \\*", "@every 5m"],
         policy in prop_oneof!["Allow", "Forbid", "Replace"],
         history in 0..3,
     ) {
-        let mut world = World::new(json!({
+        let mut world = Simulation::new(json!({
             "schedule": schedule, "concurrencyPolicy": policy,
             "successfulJobsHistoryLimit": history, "failedJobsHistoryLimit": history,
         }));
-        let mut latest = START;
+        let mut latest = START_SECOND;
         for event in events {
             match event {
-                Event::Pass(seconds, writes) => {
+                SimulationEvent::Pass(seconds, writes) => {
                     world.now += seconds;
                     world.pass(writes);
                 }
-                Event::End(nth, true) => world.end(nth, "Complete"),
-                Event::End(nth, false) => world.end(nth, "Failed"),
-                Event::Expire(nth) => world.expire(nth),
+                SimulationEvent::End(nth, true) => world.finish_job(nth, "Complete"),
+                SimulationEvent::End(nth, false) => world.finish_job(nth, "Failed"),
+                SimulationEvent::Expire(nth) => world.expire_finished_job(nth),
             }
             latest = latest.max(world.now);
         }
         // All jobs end and the controller works again: the latest run has started.
         world.now = latest;
-        while world.running() > 0 {
-            world.end(0, "Complete");
+        while world.running_job_count() > 0 {
+            world.finish_job(0, "Complete");
         }
         world.pass(usize::MAX);
         let parsed = Schedule::parse(&schedule).unwrap();
-        let times = Times { schedule: &parsed, zone: &TimeZone::UTC, since: at(START) };
+        let times = Times { schedule: &parsed, zone: &TimeZone::UTC, since: at(START_SECOND) };
         if !schedule.starts_with('@') {
-            prop_assert_eq!(times.last(at(latest)), last_run(&world.cron));
+            prop_assert_eq!(times.last(at(latest)), last_recorded_run(&world.cron));
         }
-        prop_assert_eq!(world.started.last().copied(), last_run(&world.cron));
+        prop_assert_eq!(world.started.last().copied(), last_recorded_run(&world.cron));
     }
 }

@@ -5,244 +5,357 @@
 //! so no step can take the Deployment below `replicas - maxUnavailable` available
 //! pods or above `replicas + maxSurge` pods.
 
+use std::cmp::Ordering;
 use std::sync::Arc;
 
 use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
 
-use super::revision::{self, Sets};
+use super::revision::{self, OwnedReplicaSets};
 use super::spec::{
-    actual, available, is_paused, is_recreate, max_surge, max_unavailable, replicas, serving, size,
-    sum,
+    available_pod_count, desired_pod_count, is_paused, live_pod_count, max_total_pod_count,
+    max_unavailable, replica_set_size, saturating_sum, serving_pod_count, uses_recreate_strategy,
 };
 use crate::framework::meta;
 
-/// A set and its new size.
-pub(crate) type Resize = (Arc<ReplicaSet>, i32);
-
 /// The next step of a rollout.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) enum Step {
-    /// Create the new set with this size.
+pub(crate) enum RolloutStep {
+    /// Create the new ReplicaSet with this number of replicas.
     Create(i32),
-    /// Resize these sets.
+    /// Change the sizes of these existing ReplicaSets.
     Resize(Vec<Resize>),
-    /// Wait for pods.
+    /// Change no ReplicaSet. The rollout is complete, is paused, or waits for pods.
     Wait,
 }
 
-/// The next step of the Deployment. Only `Recreate` calls `old_pods_running`: it
-/// waits until the last old pod has ended.
+/// A planned change of one ReplicaSet's `spec.replicas`.
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) struct Resize {
+    /// The ReplicaSet as it is before the change.
+    pub(crate) replica_set: Arc<ReplicaSet>,
+    /// The number of replicas that the ReplicaSet must have after the change.
+    pub(crate) replicas: i32,
+}
+
+impl Resize {
+    fn new(replica_set: &Arc<ReplicaSet>, replicas: i32) -> Self {
+        Self { replica_set: Arc::clone(replica_set), replicas }
+    }
+}
+
+/// Plans the next step for a Deployment. `old_pods_running` must return true while a pod of an old
+/// ReplicaSet has not stopped. It is called only for the strategy `Recreate`.
 pub(crate) fn plan_rollout(
     deployment: &Deployment,
-    sets: &Sets,
+    replica_sets: &OwnedReplicaSets,
     old_pods_running: impl FnOnce() -> bool,
-) -> Step {
-    // Scaling comes before a rollout, and is all that a paused Deployment does.
-    if is_paused(deployment) || was_scaled(deployment, sets) {
-        let sizes = plan_scale(deployment, sets);
-        if is_paused(deployment) || !sizes.is_empty() {
-            return resize(sizes);
+) -> RolloutStep {
+    // A paused Deployment can still be scaled, but its rollout does not continue.
+    if is_paused(deployment) {
+        return resize_or_wait(plan_scale(deployment, replica_sets));
+    }
+
+    // Apply a change of `spec.replicas` before the rollout continues. The rollout would put all
+    // additional pods into the new ReplicaSet, whose template may be broken.
+    if was_scaled(deployment, replica_sets) {
+        let resizes = plan_scale(deployment, replica_sets);
+        if !resizes.is_empty() {
+            return RolloutStep::Resize(resizes);
         }
     }
-    if is_recreate(deployment) {
-        plan_recreate(deployment, sets, old_pods_running)
+
+    if uses_recreate_strategy(deployment) {
+        plan_recreate(deployment, replica_sets, old_pods_running)
     } else {
-        plan_rolling(deployment, sets)
+        plan_rolling(deployment, replica_sets)
     }
 }
 
-fn resize(sizes: Vec<Resize>) -> Step {
-    if sizes.is_empty() { Step::Wait } else { Step::Resize(sizes) }
+/// Returns the step that applies `resizes`, or the step `Wait` if the list is empty.
+fn resize_or_wait(resizes: Vec<Resize>) -> RolloutStep {
+    if resizes.is_empty() { RolloutStep::Wait } else { RolloutStep::Resize(resizes) }
 }
 
-/// Whether `spec.replicas` changed since the sets were sized. Rolling on would
-/// put all new pods into the new set, which may not work.
-fn was_scaled(deployment: &Deployment, sets: &Sets) -> bool {
-    let mut active = sets.all().filter(|set| size(set) > 0);
-    active.any(|set| {
-        revision::desired_replicas(set).is_some_and(|desired| desired != replicas(deployment))
+/// Plans the next step of the strategy `RollingUpdate`, which replaces a few pods at a time.
+fn plan_rolling(deployment: &Deployment, replica_sets: &OwnedReplicaSets) -> RolloutStep {
+    // First, grow the new ReplicaSet as far as `maxSurge` allows.
+    let next_size = next_size_of_new_replica_set(deployment, replica_sets);
+    let Some(new) = &replica_sets.new else { return RolloutStep::Create(next_size) };
+    if replica_set_size(new) != next_size {
+        return RolloutStep::Resize(vec![Resize::new(new, next_size)]);
+    }
+
+    // If the new ReplicaSet cannot grow, shrink the old ones as far as `maxUnavailable` allows.
+    resize_or_wait(plan_scale_down_of_old_replica_sets(deployment, new, replica_sets))
+}
+
+/// Returns the largest size that `maxSurge` allows for the new ReplicaSet now. The result is never
+/// above the Deployment's `spec.replicas`.
+fn next_size_of_new_replica_set(deployment: &Deployment, replica_sets: &OwnedReplicaSets) -> i32 {
+    let desired = desired_pod_count(deployment);
+    let current_size = match &replica_sets.new {
+        Some(new) => replica_set_size(new),
+        None => 0,
+    };
+    if current_size >= desired {
+        return desired;
+    }
+
+    // Add the missing pods, but only as many as fit into the limit for all ReplicaSets together.
+    let missing = desired.saturating_sub(current_size);
+    let total_size = replica_sets.sum_over_all(replica_set_size);
+    let room = max_total_pod_count(deployment).saturating_sub(total_size).max(0);
+    current_size.saturating_add(missing.min(room))
+}
+
+/// Plans how far each old ReplicaSet can shrink without exceeding `maxUnavailable`. The result
+/// lists only the ReplicaSets whose size changes.
+fn plan_scale_down_of_old_replica_sets(
+    deployment: &Deployment,
+    new: &ReplicaSet,
+    replica_sets: &OwnedReplicaSets,
+) -> Vec<Resize> {
+    // Compute how many old pods may be removed in total. A new pod that is not available yet
+    // cannot replace an old pod.
+    let min_available = desired_pod_count(deployment).saturating_sub(max_unavailable(deployment));
+    let total_size = replica_sets.sum_over_all(replica_set_size);
+    let new_unavailable = replica_set_size(new).saturating_sub(serving_pod_count(new));
+    let mut removable = total_size.saturating_sub(min_available).saturating_sub(new_unavailable);
+
+    // First remove the old pods that are not serving, because this does not reduce availability.
+    let mut reduced_sizes: Vec<i32> = Vec::with_capacity(replica_sets.old.len());
+    for replica_set in &replica_sets.old {
+        let size = replica_set_size(replica_set);
+        let not_serving = size.saturating_sub(serving_pod_count(replica_set));
+        let removed = not_serving.clamp(0, removable.max(0));
+        removable -= removed;
+        reduced_sizes.push(size - removed);
+    }
+
+    // Then remove serving pods, as long as the minimum number of pods stays available.
+    let total_serving = replica_sets.sum_over_all(serving_pod_count);
+    let mut removable_serving = total_serving.saturating_sub(min_available).min(removable);
+    let mut resizes = Vec::new();
+    for (replica_set, reduced_size) in replica_sets.old.iter().zip(reduced_sizes) {
+        let removed = reduced_size.min(removable_serving).max(0);
+        removable_serving -= removed;
+
+        let next_size = reduced_size - removed;
+        if next_size != replica_set_size(replica_set) {
+            resizes.push(Resize::new(replica_set, next_size));
+        }
+    }
+    resizes
+}
+
+/// Plans the next step of the strategy `Recreate`, which stops all old pods before it creates any
+/// new pod.
+fn plan_recreate(
+    deployment: &Deployment,
+    replica_sets: &OwnedReplicaSets,
+    old_pods_running: impl FnOnce() -> bool,
+) -> RolloutStep {
+    // First, scale all old ReplicaSets to zero.
+    let resizes = plan_zero_size_for_old_replica_sets(replica_sets);
+    if !resizes.is_empty() {
+        return RolloutStep::Resize(resizes);
+    }
+
+    // Then wait until all old pods have stopped. Check the status of each ReplicaSet too, because
+    // a ReplicaSet may have pods that the pod cache does not show yet.
+    let all_scaled_to_zero = replica_sets.old.iter().all(|old| is_fully_scaled_to_zero(old));
+    if !all_scaled_to_zero || old_pods_running() {
+        return RolloutStep::Wait;
+    }
+
+    // Finally, give the new ReplicaSet all replicas at once.
+    let desired = desired_pod_count(deployment);
+    let Some(new) = &replica_sets.new else { return RolloutStep::Create(desired) };
+    if replica_set_size(new) != desired {
+        return RolloutStep::Resize(vec![Resize::new(new, desired)]);
+    }
+    RolloutStep::Wait
+}
+
+/// Plans a size of zero for each old ReplicaSet that still requests pods.
+fn plan_zero_size_for_old_replica_sets(replica_sets: &OwnedReplicaSets) -> Vec<Resize> {
+    let mut resizes = Vec::new();
+    for replica_set in &replica_sets.old {
+        if replica_set_size(replica_set) > 0 {
+            resizes.push(Resize::new(replica_set, 0));
+        }
+    }
+    resizes
+}
+
+/// Returns true if the ReplicaSet requests no pods, and its up-to-date status reports no pods.
+fn is_fully_scaled_to_zero(replica_set: &ReplicaSet) -> bool {
+    let status = replica_set.status.as_ref();
+    let observed_generation = status.and_then(|status| status.observed_generation).unwrap_or(0);
+    let status_is_current = observed_generation >= replica_set.metadata.generation.unwrap_or(0);
+    replica_set_size(replica_set) == 0 && live_pod_count(replica_set) == 0 && status_is_current
+}
+
+/// Returns true if the Deployment's `spec.replicas` has changed since one of its active
+/// ReplicaSets was last resized.
+fn was_scaled(deployment: &Deployment, replica_sets: &OwnedReplicaSets) -> bool {
+    let desired = desired_pod_count(deployment);
+    replica_sets.active().any(|replica_set| {
+        let previously_desired = revision::annotated_desired_replicas(replica_set);
+        previously_desired.is_some_and(|previous| previous != desired)
     })
 }
 
-fn plan_recreate(
-    deployment: &Deployment,
-    sets: &Sets,
-    old_pods_running: impl FnOnce() -> bool,
-) -> Step {
-    let down: Vec<Resize> =
-        sets.old.iter().filter(|set| size(set) > 0).map(|set| (Arc::clone(set), 0)).collect();
-    if !down.is_empty() {
-        return Step::Resize(down);
-    }
-    // A set may have pods that the cache does not show yet.
-    if !sets.old.iter().all(|set| is_empty(set)) || old_pods_running() {
-        return Step::Wait;
-    }
-    let desired = replicas(deployment);
-    match &sets.new {
-        None => Step::Create(desired),
-        Some(new) if size(new) != desired => Step::Resize(vec![(Arc::clone(new), desired)]),
-        Some(_) => Step::Wait,
-    }
-}
+/// Plans the sizes of the ReplicaSets after the Deployment's `spec.replicas` has changed. This
+/// change can also happen in the middle of a rollout.
+fn plan_scale(deployment: &Deployment, replica_sets: &OwnedReplicaSets) -> Vec<Resize> {
+    let desired = desired_pod_count(deployment);
+    let active: Vec<&Arc<ReplicaSet>> = replica_sets.active().collect();
 
-fn plan_rolling(deployment: &Deployment, sets: &Sets) -> Step {
-    // Grow the new set as far as `maxSurge` allows.
-    let desired = new_set_size(deployment, sets);
-    match &sets.new {
-        None => Step::Create(desired),
-        Some(new) if size(new) != desired => Step::Resize(vec![(Arc::clone(new), desired)]),
-        // Then shrink the old sets as far as `maxUnavailable` allows.
-        Some(new) => resize(plan_old_sets(deployment, new, sets)),
-    }
-}
-
-/// As many new pods as the surge leaves room for.
-fn new_set_size(deployment: &Deployment, sets: &Sets) -> i32 {
-    let desired = replicas(deployment);
-    let current = sets.new.as_ref().map_or(0, |new| size(new));
-    if current >= desired {
-        return desired;
-    }
-    let total = sum(sets.all().map(|set| size(set)));
-    let most = desired.saturating_add(max_surge(deployment));
-    let room = most.saturating_sub(total).max(0);
-    current.saturating_add(room.min(desired.saturating_sub(current)))
-}
-
-/// Shrinks the old sets: first by pods that do not serve, then by as many serving
-/// pods as the new ones have replaced.
-fn plan_old_sets(deployment: &Deployment, new: &ReplicaSet, sets: &Sets) -> Vec<Resize> {
-    let minimum = replicas(deployment).saturating_sub(max_unavailable(deployment));
-    let total = sum(sets.all().map(|set| size(set)));
-    let new_unavailable = size(new).saturating_sub(serving(new));
-    // New pods that are not available yet do not replace old ones.
-    let mut excess = total.saturating_sub(minimum).saturating_sub(new_unavailable);
-    let total_serving = sum(sets.all().map(|set| serving(set)));
-
-    let mut sizes: Vec<i32> = sets.old.iter().map(|set| size(set)).collect();
-    for (set, size) in sets.old.iter().zip(&mut sizes) {
-        let idle = size.saturating_sub(serving(set)).clamp(0, excess.max(0));
-        *size -= idle;
-        excess -= idle;
-    }
-    let mut spare = total_serving.saturating_sub(minimum).min(excess);
-    for size in &mut sizes {
-        let step = (*size).min(spare).max(0);
-        *size -= step;
-        spare -= step;
-    }
-    let changed = sets.old.iter().zip(sizes).filter(|(set, desired)| size(set) != *desired);
-    changed.map(|(set, desired)| (Arc::clone(set), desired)).collect()
-}
-
-/// Sizes after a change of `spec.replicas`, possibly during a rollout: each set
-/// grows or shrinks in proportion, so that the share of new pods, and with it the
-/// risk taken so far, stays the same.
-fn plan_scale(deployment: &Deployment, sets: &Sets) -> Vec<Resize> {
-    let desired = replicas(deployment);
-    let active: Vec<&Arc<ReplicaSet>> = sets.all().filter(|set| size(set) > 0).collect();
+    // Usually only one ReplicaSet is active, and this ReplicaSet gets all replicas. If none is
+    // active, the latest ReplicaSet gets all replicas.
     if active.len() <= 1 {
-        let latest = sets.new.as_ref().or_else(|| sets.old.last());
-        let only = active.first().copied().or(latest);
-        return only.into_iter().flat_map(|set| resized(deployment, set, desired)).collect();
+        let latest = replica_sets.new.as_ref().or_else(|| replica_sets.old.last());
+        let Some(replica_set) = active.first().copied().or(latest) else { return Vec::new() };
+        return Vec::from_iter(plan_resize_if_outdated(deployment, replica_set, desired));
     }
-    // The rollout is complete; only the old sets are left to shrink.
-    if let Some(new) = &sets.new
-        && is_saturated(new, desired)
+
+    // If the new ReplicaSet already has all desired pods, the old pods are no longer needed.
+    if let Some(new) = &replica_sets.new
+        && has_all_desired_pods(new, desired)
     {
-        return sets
-            .old
-            .iter()
-            .filter(|set| size(set) > 0)
-            .map(|set| (Arc::clone(set), 0))
-            .collect();
+        return plan_zero_size_for_old_replica_sets(replica_sets);
     }
-    if is_recreate(deployment) {
+
+    // Only a rolling update divides the replicas between several ReplicaSets.
+    if uses_recreate_strategy(deployment) {
         return Vec::new();
     }
-    scale_in_proportion(deployment, active)
+    plan_proportional_scale(deployment, active)
 }
 
-fn is_saturated(set: &ReplicaSet, desired: i32) -> bool {
-    revision::desired_replicas(set) == Some(desired)
-        && size(set) == desired
-        && available(set) == desired
+/// Returns true if the ReplicaSet was sized for a Deployment with `desired` replicas, and has
+/// exactly this many available pods.
+fn has_all_desired_pods(replica_set: &ReplicaSet, desired: i32) -> bool {
+    revision::annotated_desired_replicas(replica_set) == Some(desired)
+        && replica_set_size(replica_set) == desired
+        && available_pod_count(replica_set) == desired
 }
 
-fn scale_in_proportion(deployment: &Deployment, mut active: Vec<&Arc<ReplicaSet>>) -> Vec<Resize> {
-    let desired = replicas(deployment);
-    let total = sum(active.iter().map(|set| size(set)));
-    let most = desired.saturating_add(max_surge(deployment));
-    let allowed = if desired > 0 { most } else { 0 };
-    let to_add = allowed.saturating_sub(total);
-    // Largest first. Among equals the newer one grows and the older shrinks.
-    active.sort_by(|one, two| {
-        let by_age = one.metadata.creation_timestamp.cmp(&two.metadata.creation_timestamp);
-        size(two).cmp(&size(one)).then(if to_add > 0 { by_age.reverse() } else { by_age })
+/// Scales all `active` ReplicaSets by the same factor. The share of pods with the new template
+/// stays the same, so scaling does not increase the risk of an unfinished rollout.
+fn plan_proportional_scale(
+    deployment: &Deployment,
+    mut active: Vec<&Arc<ReplicaSet>>,
+) -> Vec<Resize> {
+    // Compute how many pods to add in total. A negative number means that pods are removed.
+    let current_total =
+        saturating_sum(active.iter().map(|replica_set| replica_set_size(replica_set)));
+    let allowed_total =
+        if desired_pod_count(deployment) > 0 { max_total_pod_count(deployment) } else { 0 };
+    let total_change = allowed_total.saturating_sub(current_total);
+
+    // Handle the largest ReplicaSet first. If two sizes are equal, prefer to add pods to the newer
+    // ReplicaSet, and to remove pods from the older ReplicaSet.
+    active.sort_by(|left, right| {
+        let larger_first = replica_set_size(right).cmp(&replica_set_size(left));
+        let older_first = left.metadata.creation_timestamp.cmp(&right.metadata.creation_timestamp);
+        let by_age = if total_change > 0 { older_first.reverse() } else { older_first };
+        larger_first.then(by_age)
     });
-    let mut added = 0;
-    let mut sizes = Vec::with_capacity(active.len());
-    for set in &active {
-        let left = to_add.saturating_sub(added);
-        let part = match left {
-            0 => 0,
-            1.. => share(set, deployment).min(left),
-            _ => share(set, deployment).max(left),
+
+    // Give each ReplicaSet its share of the change, but never more than what remains to be given.
+    let mut distributed: i32 = 0;
+    let mut next_sizes = Vec::with_capacity(active.len());
+    for replica_set in &active {
+        let remaining = total_change.saturating_sub(distributed);
+        let change = match remaining.cmp(&0) {
+            Ordering::Equal => 0,
+            Ordering::Greater => proportional_size_change(replica_set, deployment).min(remaining),
+            Ordering::Less => proportional_size_change(replica_set, deployment).max(remaining),
         };
-        added = added.saturating_add(part);
-        sizes.push(size(set).saturating_add(part));
+        distributed = distributed.saturating_add(change);
+        next_sizes.push(replica_set_size(replica_set).saturating_add(change));
     }
-    // The largest set gets the rest from rounding.
-    if let Some(first) = sizes.first_mut() {
-        *first = first.saturating_add(to_add.saturating_sub(added)).max(0);
+
+    // The shares are rounded, so a part of the change can remain. The largest ReplicaSet gets it.
+    if let Some(largest_size) = next_sizes.first_mut() {
+        let remaining = total_change.saturating_sub(distributed);
+        *largest_size = largest_size.saturating_add(remaining).max(0);
     }
-    active.iter().zip(sizes).flat_map(|(set, desired)| resized(deployment, set, desired)).collect()
+
+    let mut resizes = Vec::new();
+    for (replica_set, next_size) in active.iter().zip(next_sizes) {
+        if let Some(resize) = plan_resize_if_outdated(deployment, replica_set, next_size) {
+            resizes.push(resize);
+        }
+    }
+    resizes
 }
 
-/// The change of size that keeps a set's share of the Deployment.
-fn share(set: &ReplicaSet, deployment: &Deployment) -> i32 {
-    let desired = replicas(deployment);
-    if desired == 0 {
-        return size(set).saturating_neg();
+/// Returns how many pods the ReplicaSet must gain to keep its share of the scaled Deployment. A
+/// negative result means that the ReplicaSet must lose pods.
+fn proportional_size_change(replica_set: &ReplicaSet, deployment: &Deployment) -> i32 {
+    let size = replica_set_size(replica_set);
+    if desired_pod_count(deployment) == 0 {
+        return size.saturating_neg();
     }
-    let reported = deployment.status.as_ref().and_then(|status| status.replicas).unwrap_or(0);
-    let before = revision::max_replicas(set).unwrap_or(reported);
-    if before <= 0 {
+
+    // An annotation records the Deployment's maximum number of pods before the scaling. If the
+    // annotation is missing, use the number of pods in the Deployment's status.
+    let reported_total = deployment.status.as_ref().and_then(|status| status.replicas).unwrap_or(0);
+    let previous_max = revision::annotated_max_replicas(replica_set).unwrap_or(reported_total);
+    if previous_max <= 0 {
         return 0;
     }
-    let most = desired.saturating_add(max_surge(deployment));
-    let after = f64::from(size(set)) * f64::from(most) / f64::from(before);
-    // A value out of range saturates.
+
+    // Scale the ReplicaSet by the same factor as the Deployment's maximum number of pods.
+    let current_max = max_total_pod_count(deployment);
+    let exact_size = f64::from(size) * f64::from(current_max) / f64::from(previous_max);
+    // The cast is safe, because a value outside the range of `i32` becomes the nearest limit.
     #[allow(clippy::cast_possible_truncation)]
-    let after = after.round() as i32;
-    after.saturating_sub(size(set))
+    let next_size = exact_size.round() as i32;
+    next_size.saturating_sub(size)
 }
 
-/// The resize, unless size and its annotations are right already.
-fn resized(deployment: &Deployment, set: &Arc<ReplicaSet>, desired: i32) -> Option<Resize> {
-    let annotated = revision::size_annotations(deployment)
+/// Plans to give the ReplicaSet the size `next_size`. Returns `None` if the ReplicaSet already has
+/// this size, and its annotations already record the Deployment's current size.
+fn plan_resize_if_outdated(
+    deployment: &Deployment,
+    replica_set: &Arc<ReplicaSet>,
+    next_size: i32,
+) -> Option<Resize> {
+    let desired_annotations = revision::size_annotations(deployment);
+    let annotations_are_current = desired_annotations
         .iter()
-        .all(|(name, value)| meta::annotation(&set.metadata, name) == Some(value.as_str()));
-    (size(set) != desired || !annotated).then(|| (Arc::clone(set), desired))
+        .all(|(name, value)| meta::annotation(&replica_set.metadata, name) == Some(value.as_str()));
+    if replica_set_size(replica_set) == next_size && annotations_are_current {
+        return None;
+    }
+    Some(Resize::new(replica_set, next_size))
 }
 
-/// Old sets beyond `revisionHistoryLimit`, the oldest revision first. A set stays
-/// while it has or gets pods, or while its controller has not observed it.
-pub(crate) fn plan_cleanup(deployment: &Deployment, sets: &Sets) -> Vec<Arc<ReplicaSet>> {
+/// Returns the old ReplicaSets to delete because they exceed the `revisionHistoryLimit`. The
+/// ReplicaSet with the lowest revision number comes first.
+pub(crate) fn plan_cleanup(
+    deployment: &Deployment,
+    replica_sets: &OwnedReplicaSets,
+) -> Vec<Arc<ReplicaSet>> {
+    // If the limit is missing or negative, keep all old ReplicaSets.
     let limit = deployment.spec.as_ref().and_then(|spec| spec.revision_history_limit);
     let Some(limit) = limit.and_then(|limit| usize::try_from(limit).ok()) else {
         return Vec::new();
     };
-    let mut old: Vec<_> = sets.old.iter().filter(|set| !meta::is_deleting(&set.metadata)).collect();
-    old.sort_by_key(|set| revision::revision_of(&set.metadata));
-    let surplus = old.len().saturating_sub(limit);
-    old.into_iter().take(surplus).filter(|set| is_empty(set)).cloned().collect()
-}
 
-fn is_empty(set: &ReplicaSet) -> bool {
-    let observed = set.status.as_ref().and_then(|status| status.observed_generation).unwrap_or(0);
-    size(set) == 0 && actual(set) == 0 && observed >= set.metadata.generation.unwrap_or(0)
+    // Terminating ReplicaSets do not count towards the limit.
+    let mut history: Vec<_> =
+        replica_sets.old.iter().filter(|old| !meta::is_deleting(&old.metadata)).collect();
+    history.sort_by_key(|old| revision::revision_of(&old.metadata));
+    let surplus_count = history.len().saturating_sub(limit);
+    let surplus = history.into_iter().take(surplus_count);
+
+    // Keep a surplus ReplicaSet while it has or requests pods, or while its status is outdated.
+    surplus.filter(|old| is_fully_scaled_to_zero(old)).cloned().collect()
 }
 
 #[cfg(test)]

@@ -5,9 +5,18 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::testing::at;
-use crate::workloads::deployment::fixtures::{deployment, rolling, set, with_strategy};
+use crate::workloads::deployment::fixtures::{
+    deployment, deployment_with_strategy, replica_set, rolling_deployment,
+};
+use crate::workloads::deployment::spec::max_surge;
 
-fn sized_for(set: Arc<ReplicaSet>, deployment: &Deployment) -> Arc<ReplicaSet> {
+/// Builds the step that resizes only one ReplicaSet.
+fn resize_step(replica_set: Arc<ReplicaSet>, replicas: i32) -> RolloutStep {
+    RolloutStep::Resize(vec![Resize { replica_set, replicas }])
+}
+
+/// Adds the annotations that say that the ReplicaSet was last resized for `deployment`.
+fn with_size_annotations(set: Arc<ReplicaSet>, deployment: &Deployment) -> Arc<ReplicaSet> {
     let mut set = Arc::unwrap_or_clone(set);
     set.metadata.annotations = Some(revision::size_annotations(deployment).into());
     Arc::new(set)
@@ -16,105 +25,132 @@ fn sized_for(set: Arc<ReplicaSet>, deployment: &Deployment) -> Arc<ReplicaSet> {
 #[test]
 fn rolling_steps() {
     let cases = [
-        ("first rollout", vec![], Step::Create(3)),
-        ("new template", vec![set("web:1", 3, 3)], Step::Create(1)),
-        ("waits for the new pod", vec![set("web:1", 3, 3), set("web:2", 1, 0)], Step::Wait),
+        ("first rollout", vec![], RolloutStep::Create(3)),
+        ("new template", vec![replica_set("web:1", 3, 3)], RolloutStep::Create(1)),
+        (
+            "waits for the new pod",
+            vec![replica_set("web:1", 3, 3), replica_set("web:2", 1, 0)],
+            RolloutStep::Wait,
+        ),
         (
             "an old pod goes when the new one serves",
-            vec![set("web:1", 3, 3), set("web:2", 1, 1)],
-            Step::Resize(vec![(set("web:1", 3, 3), 2)]),
+            vec![replica_set("web:1", 3, 3), replica_set("web:2", 1, 1)],
+            resize_step(replica_set("web:1", 3, 3), 2),
         ),
         (
             "room for the next new pod",
-            vec![set("web:1", 2, 2), set("web:2", 1, 1)],
-            Step::Resize(vec![(set("web:2", 1, 1), 2)]),
+            vec![replica_set("web:1", 2, 2), replica_set("web:2", 1, 1)],
+            resize_step(replica_set("web:2", 1, 1), 2),
         ),
         (
             "broken old pods go first",
-            vec![set("web:0", 1, 0), set("web:1", 2, 2), set("web:2", 1, 1)],
-            Step::Resize(vec![(set("web:0", 1, 0), 0)]),
+            vec![
+                replica_set("web:0", 1, 0),
+                replica_set("web:1", 2, 2),
+                replica_set("web:2", 1, 1),
+            ],
+            resize_step(replica_set("web:0", 1, 0), 0),
         ),
         (
             "broken old pods do not wait for new ones",
-            vec![set("web:1", 3, 1), set("web:2", 1, 0)],
-            Step::Wait,
+            vec![replica_set("web:1", 3, 1), replica_set("web:2", 1, 0)],
+            RolloutStep::Wait,
         ),
         (
             "all old sets together lose only the excess",
-            vec![set("web:0", 1, 0), set("web:1", 3, 2), set("web:2", 1, 0)],
-            Step::Resize(vec![(set("web:0", 1, 0), 0)]),
+            vec![
+                replica_set("web:0", 1, 0),
+                replica_set("web:1", 3, 2),
+                replica_set("web:2", 1, 0),
+            ],
+            resize_step(replica_set("web:0", 1, 0), 0),
         ),
         (
             "an empty set of another size does not look like scaling",
             vec![
-                sized_for(set("web:0", 0, 0), &deployment(7, "web:0")),
-                set("web:1", 2, 2),
-                set("web:2", 1, 1),
+                with_size_annotations(replica_set("web:0", 0, 0), &deployment(7, "web:0")),
+                replica_set("web:1", 2, 2),
+                replica_set("web:2", 1, 1),
             ],
-            Step::Resize(vec![(set("web:2", 1, 1), 2)]),
+            resize_step(replica_set("web:2", 1, 1), 2),
         ),
-        ("settled", vec![set("web:1", 0, 0), set("web:2", 3, 3)], Step::Wait),
+        (
+            "settled",
+            vec![replica_set("web:1", 0, 0), replica_set("web:2", 3, 3)],
+            RolloutStep::Wait,
+        ),
     ];
     let deployment = deployment(3, "web:2");
     for (name, owned, expected) in cases {
-        let sets = Sets::of(&deployment, owned);
+        let sets = OwnedReplicaSets::classify(&deployment, owned);
         assert_eq!(plan_rollout(&deployment, &sets, || false), expected, "{name}");
     }
 }
 
 #[test]
 fn recreate_steps() {
-    let deployment = with_strategy(2, "web:2", "Recreate");
-    let mut shrinking = set("web:1", 2, 2);
+    let deployment = deployment_with_strategy(2, "web:2", "Recreate");
+    let mut shrinking = replica_set("web:1", 2, 2);
     Arc::make_mut(&mut shrinking).spec.as_mut().unwrap().replicas = Some(0);
-    let larger = sized_for(set("web:1", 3, 3), &with_strategy(3, "web:1", "RollingUpdate"));
+    let larger = with_size_annotations(
+        replica_set("web:1", 3, 3),
+        &deployment_with_strategy(3, "web:1", "RollingUpdate"),
+    );
     let cases = [
-        ("the cache lacks the old pods", vec![shrinking], false, Step::Wait),
+        ("the cache lacks the old pods", vec![shrinking], false, RolloutStep::Wait),
         (
             "scaled, after a stalled rolling update",
-            vec![Arc::clone(&larger), set("web:2", 1, 0)],
+            vec![Arc::clone(&larger), replica_set("web:2", 1, 0)],
             true,
-            Step::Resize(vec![(larger, 0)]),
+            resize_step(larger, 0),
         ),
         (
             "old pods go first",
-            vec![set("web:1", 2, 2)],
+            vec![replica_set("web:1", 2, 2)],
             true,
-            Step::Resize(vec![(set("web:1", 2, 2), 0)]),
+            resize_step(replica_set("web:1", 2, 2), 0),
         ),
-        ("waits for their end", vec![set("web:1", 0, 0)], true, Step::Wait),
-        ("settled", vec![set("web:2", 2, 2)], false, Step::Wait),
-        ("then all at once", vec![set("web:1", 0, 0)], false, Step::Create(2)),
+        ("waits for their end", vec![replica_set("web:1", 0, 0)], true, RolloutStep::Wait),
+        ("settled", vec![replica_set("web:2", 2, 2)], false, RolloutStep::Wait),
+        ("then all at once", vec![replica_set("web:1", 0, 0)], false, RolloutStep::Create(2)),
         (
             "an undo",
-            vec![set("web:1", 0, 0), set("web:2", 0, 0)],
+            vec![replica_set("web:1", 0, 0), replica_set("web:2", 0, 0)],
             false,
-            Step::Resize(vec![(set("web:2", 0, 0), 2)]),
+            resize_step(replica_set("web:2", 0, 0), 2),
         ),
     ];
     for (name, owned, running, expected) in cases {
-        let sets = Sets::of(&deployment, owned);
+        let sets = OwnedReplicaSets::classify(&deployment, owned);
         assert_eq!(plan_rollout(&deployment, &sets, || running), expected, "{name}");
     }
 }
 
 #[test]
 fn scaling_during_a_rollout_is_proportional() {
-    let before = rolling(10, "web:2", IntOrString::Int(3), IntOrString::Int(2));
-    let owned =
-        || vec![sized_for(set("web:1", 8, 8), &before), sized_for(set("web:2", 5, 0), &before)];
+    let before = rolling_deployment(10, "web:2", IntOrString::Int(3), IntOrString::Int(2));
+    let owned = || {
+        vec![
+            with_size_annotations(replica_set("web:1", 8, 8), &before),
+            with_size_annotations(replica_set("web:2", 5, 0), &before),
+        ]
+    };
     let cases = [
         ("up", 15, vec![(8, 11), (5, 7)]),
         ("down", 5, vec![(8, 5), (5, 3)]),
         ("to zero", 0, vec![(8, 0), (5, 0)]),
     ];
     for (name, replicas, expected) in cases {
-        let after = rolling(replicas, "web:2", IntOrString::Int(3), IntOrString::Int(2));
-        let Step::Resize(sizes) = plan_rollout(&after, &Sets::of(&after, owned()), || false) else {
+        let after = rolling_deployment(replicas, "web:2", IntOrString::Int(3), IntOrString::Int(2));
+        let RolloutStep::Resize(resizes) =
+            plan_rollout(&after, &OwnedReplicaSets::classify(&after, owned()), || false)
+        else {
             panic!("{name}: nothing resized");
         };
-        let sizes: Vec<(i32, i32)> =
-            sizes.iter().map(|(set, desired)| (size(set), *desired)).collect();
+        let sizes: Vec<(i32, i32)> = resizes
+            .iter()
+            .map(|resize| (replica_set_size(&resize.replica_set), resize.replicas))
+            .collect();
         assert_eq!(sizes, expected, "{name}");
     }
 }
@@ -132,17 +168,21 @@ fn scaling_divides_the_pods_between_the_old_and_the_new_set() {
     ];
     for (name, before, after, [old, new], expected) in cases {
         let owned = [(1, old), (2, new)].map(|(nth, (size, available))| {
-            let mut set = set(&format!("web:{nth}"), size, available);
+            let mut set = replica_set(&format!("web:{nth}"), size, available);
             Arc::make_mut(&mut set).metadata.creation_timestamp = Some(meta::time(at(nth)));
-            sized_for(set, &deployment(before, "web:2"))
+            with_size_annotations(set, &deployment(before, "web:2"))
         });
         let scaled = deployment(after, "web:2");
-        let resized = plan_scale(&scaled, &Sets::of(&scaled, owned.to_vec()));
+        let resizes = plan_scale(&scaled, &OwnedReplicaSets::classify(&scaled, owned.to_vec()));
         // Also a set that keeps its size must learn the new number of replicas.
-        let active = owned.iter().filter(|set| size(set) > 0).count();
-        assert!(before == after || resized.len() == active, "{name}");
-        let next = |set| resized.iter().find(|it| it.0 == set).map_or(size(&set), |it| it.1);
-        assert_eq!(owned.map(next), expected, "{name}");
+        let active = owned.iter().filter(|set| replica_set_size(set) > 0).count();
+        assert!(before == after || resizes.len() == active, "{name}");
+        let next_size =
+            |set: Arc<ReplicaSet>| match resizes.iter().find(|resize| resize.replica_set == set) {
+                Some(resize) => resize.replicas,
+                None => replica_set_size(&set),
+            };
+        assert_eq!(owned.map(next_size), expected, "{name}");
     }
 }
 
@@ -156,10 +196,10 @@ fn the_history_limit_spares_a_set_that_may_have_pods() {
         ("it still has one", 0, 1, 0, 0),
         ("its status is behind", 0, 0, 1, 0),
     ] {
-        let mut old = Arc::unwrap_or_clone(set("web:1", observed, 0));
+        let mut old = Arc::unwrap_or_clone(replica_set("web:1", observed, 0));
         old.spec.as_mut().unwrap().replicas = Some(desired);
         old.metadata.generation = Some(generation);
-        let sets = Sets::of(&deployment, vec![Arc::new(old)]);
+        let sets = OwnedReplicaSets::classify(&deployment, vec![Arc::new(old)]);
         assert_eq!(plan_cleanup(&deployment, &sets).len(), deleted, "{name}");
     }
 }
@@ -168,12 +208,15 @@ fn the_history_limit_spares_a_set_that_may_have_pods() {
 fn a_paused_deployment_scales_and_does_not_roll() {
     let mut paused = deployment(3, "web:2");
     paused.spec.as_mut().unwrap().paused = Some(true);
-    let owned = vec![sized_for(set("web:1", 3, 3), &paused)];
-    assert_eq!(plan_rollout(&paused, &Sets::of(&paused, owned), || false), Step::Wait);
+    let owned = vec![with_size_annotations(replica_set("web:1", 3, 3), &paused)];
+    assert_eq!(
+        plan_rollout(&paused, &OwnedReplicaSets::classify(&paused, owned), || false),
+        RolloutStep::Wait
+    );
     paused.spec.as_mut().unwrap().replicas = Some(5);
-    let set = sized_for(set("web:1", 3, 3), &deployment(3, "web:2"));
-    let sets = Sets::of(&paused, vec![Arc::clone(&set)]);
-    assert_eq!(plan_rollout(&paused, &sets, || false), Step::Resize(vec![(set, 5)]));
+    let set = with_size_annotations(replica_set("web:1", 3, 3), &deployment(3, "web:2"));
+    let sets = OwnedReplicaSets::classify(&paused, vec![Arc::clone(&set)]);
+    assert_eq!(plan_rollout(&paused, &sets, || false), resize_step(set, 5));
 }
 
 #[test]
@@ -181,7 +224,7 @@ fn the_history_limit_deletes_the_oldest_sets() {
     let mut deployment = deployment(3, "web:9");
     deployment.spec.as_mut().unwrap().revision_history_limit = Some(1);
     let with_revision = |image: &str, size, revision: i64| {
-        let mut set = Arc::unwrap_or_clone(set(image, size, size));
+        let mut set = Arc::unwrap_or_clone(replica_set(image, size, size));
         set.metadata.annotations =
             crate::testing::labels(&[(revision::REVISION, &revision.to_string())]);
         Arc::new(set)
@@ -192,42 +235,42 @@ fn the_history_limit_deletes_the_oldest_sets() {
         with_revision("web:2", 1, 2),
         with_revision("web:9", 3, 9),
     ];
-    let surplus = plan_cleanup(&deployment, &Sets::of(&deployment, owned));
+    let surplus = plan_cleanup(&deployment, &OwnedReplicaSets::classify(&deployment, owned));
     let names: Vec<&str> = surplus.iter().map(|set| meta::name(&set.metadata)).collect();
     assert_eq!(names, ["web-1"], "web:2 still has a pod, web:3 is within the limit");
 }
 
 /// Sets as a ReplicaSet controller would leave them once pods follow sizes,
 /// with `available` of the new pods serving so far.
-struct World {
+struct SimulatedRollout {
     deployment: Deployment,
     sets: Vec<(String, i32, i32)>,
 }
 
-impl World {
-    fn sets(&self) -> Sets {
+impl SimulatedRollout {
+    fn owned_replica_sets(&self) -> OwnedReplicaSets {
         let owned = self
             .sets
             .iter()
-            .map(|(image, size, available)| set(image, *size, *available))
+            .map(|(image, size, available)| replica_set(image, *size, *available))
             .collect();
-        Sets::of(&self.deployment, owned)
+        OwnedReplicaSets::classify(&self.deployment, owned)
     }
 
-    fn apply(&mut self, step: Step) {
+    fn apply_step(&mut self, step: RolloutStep) {
         match step {
-            Step::Wait => {}
-            Step::Create(size) => self.sets.push(("web:2".into(), size, 0)),
-            Step::Resize(sizes) => {
-                for (resized, desired) in sizes {
-                    let name = meta::name(&resized.metadata);
+            RolloutStep::Wait => {}
+            RolloutStep::Create(size) => self.sets.push(("web:2".into(), size, 0)),
+            RolloutStep::Resize(resizes) => {
+                for resize in resizes {
+                    let name = meta::name(&resize.replica_set.metadata);
                     let set = self
                         .sets
                         .iter_mut()
                         .find(|(image, ..)| image.replace(':', "-") == name)
                         .unwrap();
-                    set.1 = desired;
-                    set.2 = set.2.min(desired);
+                    set.1 = resize.replicas;
+                    set.2 = set.2.min(resize.replicas);
                 }
             }
         }
@@ -244,13 +287,13 @@ proptest! {
         unavailable in 0..10i32,
         order in proptest::collection::vec(0..4i32, 400),
     ) {
-        let deployment = rolling(replicas, "web:2", IntOrString::Int(surge), IntOrString::Int(unavailable));
+        let deployment = rolling_deployment(replicas, "web:2", IntOrString::Int(surge), IntOrString::Int(unavailable));
         let minimum = replicas - max_unavailable(&deployment);
         let maximum = replicas + max_surge(&deployment);
-        let mut world = World { deployment, sets: vec![("web:1".into(), replicas, replicas)] };
+        let mut world = SimulatedRollout { deployment, sets: vec![("web:1".into(), replicas, replicas)] };
         for ready in order {
-            let step = plan_rollout(&world.deployment, &world.sets(), || false);
-            world.apply(step);
+            let step = plan_rollout(&world.deployment, &world.owned_replica_sets(), || false);
+            world.apply_step(step);
             let serving: i32 = world.sets.iter().map(|(_, _, available)| available).sum();
             let total: i32 = world.sets.iter().map(|(_, size, _)| size).sum();
             prop_assert!(serving >= minimum, "{serving} serve, {minimum} must");
@@ -274,28 +317,38 @@ fn the_largest_numbers_do_not_overflow() {
     };
     for replicas in numbers {
         for (surge, unavailable) in
-            bounds().flat_map(|one| bounds().map(move |two| (one.clone(), two)))
+            bounds().flat_map(|first| bounds().map(move |second| (first.clone(), second)))
         {
-            let mut deployment = rolling(replicas, "web:2", surge, unavailable);
+            let mut deployment = rolling_deployment(replicas, "web:2", surge, unavailable);
             let spec = deployment.spec.as_mut().unwrap();
             spec.min_ready_seconds = Some(i32::MAX);
             spec.progress_deadline_seconds = Some(i32::MAX - 1);
             spec.revision_history_limit = Some(i32::MAX);
             for (old, new) in [(0, 0), (i32::MAX, 1), (1, i32::MAX), (i32::MAX, i32::MAX)] {
-                let owned = vec![set("web:1", old, old), set("web:2", new, 0)];
+                let owned = vec![replica_set("web:1", old, old), replica_set("web:2", new, 0)];
                 let sized = |set| {
-                    sized_for(
+                    with_size_annotations(
                         set,
-                        &rolling(7, "web:2", IntOrString::Int(i32::MAX), IntOrString::Int(0)),
+                        &rolling_deployment(
+                            7,
+                            "web:2",
+                            IntOrString::Int(i32::MAX),
+                            IntOrString::Int(0),
+                        ),
                     )
                 };
                 let scaled = owned.iter().cloned().map(sized).collect();
                 for owned in [owned, scaled] {
-                    let sets = Sets::of(&deployment, owned);
-                    if let Step::Resize(sizes) = plan_rollout(&deployment, &sets, || false) {
-                        assert!(sizes.iter().all(|(_, size)| *size >= 0), "{replicas} {old} {new}");
+                    let sets = OwnedReplicaSets::classify(&deployment, owned);
+                    if let RolloutStep::Resize(resizes) = plan_rollout(&deployment, &sets, || false)
+                    {
+                        assert!(
+                            resizes.iter().all(|resize| resize.replicas >= 0),
+                            "{replicas} {old} {new}"
+                        );
                     }
-                    let outcome = crate::workloads::deployment::plan_status::Outcome::Looked;
+                    let outcome =
+                        crate::workloads::deployment::plan_status::CreationOutcome::NotAttempted;
                     let now = crate::framework::meta::now();
                     crate::workloads::deployment::plan_status::plan_status(
                         &deployment,

@@ -10,19 +10,25 @@ use k8s_openapi::api::core::v1::Pod;
 use skiff_api::job;
 use skiff_api::reasons;
 
-use super::accounting::{self, Tally, has_result, index_of, is_in_range, is_tracked};
-use super::conditions::{self, Ending};
+use super::accounting::{
+    self, PodResults, completion_index, has_tracking_finalizer, is_index_in_range,
+    pod_outcome_counts,
+};
+use super::conditions::{self, JobOutcome};
 use super::is_indexed;
-use super::policy::{Failure, has_failed, is_enough, judge, replaces_only_failed};
-use super::retry::{Retries, rest_after};
+use super::policy::{
+    FailureAction, failure_action_for_pod, has_pod_failed, replaces_only_failed_pods,
+    success_policy_match_message,
+};
+use super::retry::{JobBackOff, remaining_back_off};
 use crate::framework::meta;
 use crate::framework::pods;
-use crate::workloads::pod_control::BURST;
+use crate::workloads::pod_control::MAX_PODS_PER_PASS;
 
 /// The writes of one pass. Each list is limited to what one pass may do; later
 /// passes do the rest.
 #[derive(Debug, Default, PartialEq)]
-pub(crate) struct Plan {
+pub(crate) struct JobPlan {
     /// The status to write before anything else.
     pub(crate) status: JobStatus,
     /// Pods whose finalizer is removed: the status contains them.
@@ -31,13 +37,13 @@ pub(crate) struct Plan {
     pub(crate) surplus: Vec<Arc<Pod>>,
     /// Pods to delete because the job ends.
     pub(crate) delete: Vec<Arc<Pod>>,
-    pub(crate) create: Vec<NewPod>,
+    pub(crate) create: Vec<PlannedPod>,
     /// Time until the next pass if nothing changes.
-    pub(crate) next: Option<Duration>,
+    pub(crate) next_pass_in: Option<Duration>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq)]
-pub(crate) struct NewPod {
+pub(crate) struct PlannedPod {
     /// Its completion index, if the job is indexed.
     pub(crate) index: Option<i32>,
     /// Failures of this index so far, counted and ignored, if the job limits them.
@@ -45,247 +51,333 @@ pub(crate) struct NewPod {
 }
 
 /// Time until a finished job is deleted; `None` if it stays.
-pub(crate) fn expires_in(job: &Job, now: Timestamp) -> Option<Duration> {
+pub(crate) fn time_until_expiry(job: &Job, now: Timestamp) -> Option<Duration> {
     let ttl = job.spec.as_ref()?.ttl_seconds_after_finished?;
-    let ended = job::end_of(job)?.last_transition_time.as_ref()?;
-    Some(skiff_clock::elapsed(now, skiff_clock::later(ended.0, meta::seconds(ttl))))
+    let finished_at = job::end_of(job)?.last_transition_time.as_ref()?;
+    Some(skiff_clock::elapsed(now, skiff_clock::later(finished_at.0, meta::seconds(ttl))))
 }
 
 /// Compares the job with the pods it owns.
-pub(crate) fn plan(
+pub(crate) fn plan_job(
     job: &Job,
     observed: &[Arc<Pod>],
-    retries: &mut Retries,
+    back_off: &mut JobBackOff,
     now: Timestamp,
-) -> Plan {
-    let none = JobSpec::default();
-    let spec = job.spec.as_ref().unwrap_or(&none);
-    let mut plan = Plan { status: job.status.clone().unwrap_or_default(), ..Plan::default() };
+) -> JobPlan {
+    let default_spec = JobSpec::default();
+    let spec = job.spec.as_ref().unwrap_or(&default_spec);
+    let mut plan = JobPlan { status: job.status.clone().unwrap_or_default(), ..JobPlan::default() };
     let mut active: Vec<Arc<Pod>> =
         observed.iter().filter(|pod| pods::is_active(pod)).cloned().collect();
     if job::end(&plan.status).is_some() {
         // Pods that outlived the end of the job.
-        plan.untrack = observed.iter().filter(|pod| is_tracked(pod)).take(BURST).cloned().collect();
-        active.truncate(BURST);
+        plan.untrack = observed
+            .iter()
+            .filter(|pod| has_tracking_finalizer(pod))
+            .take(MAX_PODS_PER_PASS)
+            .cloned()
+            .collect();
+        active.truncate(MAX_PODS_PER_PASS);
         plan.delete = active;
         return plan;
     }
-    accounting::settle(&mut plan.status, observed);
-    let tally = accounting::tally(spec, &plan.status, observed);
-    let rest = retries.observe(spec, observed, now);
-    let suspended = spec.suspend == Some(true);
-    if !suspended {
-        plan.status.start_time.get_or_insert_with(|| meta::time(now));
-    }
-    let started = plan.status.start_time.as_ref().filter(|_| !suspended).map(|time| time.0);
-    let deadline = started.zip(spec.active_deadline_seconds).map(|(start, limit)| {
-        // The next pass sees a deadline that has just passed.
-        skiff_clock::elapsed(now, skiff_clock::later(start, meta::seconds(limit)))
-    });
-    let ending = Ending::reported(&plan.status)
-        .or_else(|| failure(spec, observed, &tally, deadline))
-        .or_else(|| success(spec, &tally, active.is_empty()));
-    let to_replace = accounting::to_replace(spec, observed, &tally);
-    plan.untrack =
-        accounting::enter(spec, &mut plan.status, observed, &tally, ending.as_ref(), &to_replace);
-    plan.untrack.truncate(BURST);
-    match &ending {
-        Some(_) => plan.delete = active.iter().take(BURST).cloned().collect(),
-        None => {
-            conditions::suspend(&mut plan.status, suspended, now);
-            if suspended {
-                plan.surplus = active.iter().take(BURST).cloned().collect();
-            } else {
-                let pods = Pods { spec, observed, tally: &tally, to_replace: &to_replace, rest };
-                pods.plan(&active, now, &mut plan);
-            }
+
+    // Count the pods that have finished.
+    accounting::move_released_uids_to_counts(&mut plan.status, observed);
+    let results = accounting::total_pod_results(spec, &plan.status, observed);
+    let job_back_off = back_off.update_from_pods(spec, observed, now);
+
+    // The time for `activeDeadlineSeconds` runs only while the Job is not suspended.
+    let is_suspended = spec.suspend == Some(true);
+    let mut time_to_deadline = None;
+    if !is_suspended {
+        let started_at = plan.status.start_time.get_or_insert_with(|| meta::time(now)).0;
+        if let Some(limit) = spec.active_deadline_seconds {
+            let deadline = skiff_clock::later(started_at, meta::seconds(limit));
+            time_to_deadline = Some(skiff_clock::elapsed(now, deadline));
         }
     }
-    count_living(&mut plan, observed, &active);
-    if let Some(ending) = &ending {
-        let deleting = plan.status.terminating.unwrap_or(0) > 0;
-        let counted = accounting::is_complete(&plan.status);
-        let left = deleting
-            || plan.status.active.is_some()
-            || !counted
-            || observed.iter().any(|pod| is_tracked(pod));
-        ending.report(&mut plan.status, left, now);
-    } else if let Some(rest) = deadline {
-        let rest = rest.max(Duration::from_secs(1));
-        plan.next = Some(plan.next.map_or(rest, |known| known.min(rest)));
+
+    // Decide whether the Job has failed or succeeded. A reported outcome never changes.
+    let outcome = JobOutcome::from_conditions(&plan.status)
+        .or_else(|| detect_job_failure(spec, observed, &results, time_to_deadline))
+        .or_else(|| detect_job_success(spec, &results, active.is_empty()));
+
+    // Record the finished pods in the status.
+    let awaiting_replacement =
+        accounting::failed_pods_awaiting_replacement(spec, observed, &results);
+    plan.untrack = accounting::record_finished_pods(
+        spec,
+        &mut plan.status,
+        observed,
+        &results,
+        outcome.as_ref(),
+        &awaiting_replacement,
+    );
+    plan.untrack.truncate(MAX_PODS_PER_PASS);
+
+    // Decide which pods to delete and create.
+    if outcome.is_some() {
+        plan.delete = active.iter().take(MAX_PODS_PER_PASS).cloned().collect();
+    } else {
+        conditions::update_suspended_condition(&mut plan.status, is_suspended, now);
+        if is_suspended {
+            plan.surplus = active.iter().take(MAX_PODS_PER_PASS).cloned().collect();
+        } else {
+            let planner = PodPlanner {
+                spec,
+                observed,
+                results: &results,
+                awaiting_replacement: &awaiting_replacement,
+                job_back_off,
+            };
+            planner.plan_active_pods(&active, now, &mut plan);
+        }
+    }
+    set_pod_counts_in_status(&mut plan, observed, &active);
+
+    if let Some(outcome) = &outcome {
+        // The Job is finished only when all of its pods have stopped and are counted.
+        let has_terminating_pods = plan.status.terminating.unwrap_or(0) > 0;
+        let has_active_pods = plan.status.active.is_some();
+        let has_uncounted_pods = !accounting::are_all_pods_counted(&plan.status);
+        let has_pods_left = has_terminating_pods
+            || has_active_pods
+            || has_uncounted_pods
+            || observed.iter().any(|pod| has_tracking_finalizer(pod));
+        outcome.set_conditions(&mut plan.status, has_pods_left, now);
+    } else if let Some(time_to_deadline) = time_to_deadline {
+        // Run another pass when the deadline has just passed.
+        let delay = time_to_deadline.max(Duration::from_secs(1));
+        plan.next_pass_in = Some(plan.next_pass_in.map_or(delay, |earlier| earlier.min(delay)));
     }
     plan
 }
 
 /// Writes the number of live pods after the plan is applied.
-fn count_living(plan: &mut Plan, observed: &[Arc<Pod>], active: &[Arc<Pod>]) {
-    let number = |count: usize| i32::try_from(count).unwrap_or(i32::MAX);
-    let deleting: std::collections::HashSet<&str> =
-        (plan.delete.iter().chain(&plan.surplus)).map(|pod| meta::uid(&pod.metadata)).collect();
-    let staying = || active.iter().filter(|pod| !deleting.contains(meta::uid(&pod.metadata)));
-    let ended =
+fn set_pod_counts_in_status(plan: &mut JobPlan, observed: &[Arc<Pod>], active: &[Arc<Pod>]) {
+    let to_i32 = |count: usize| i32::try_from(count).unwrap_or(i32::MAX);
+    let pods_to_delete = plan.delete.iter().chain(&plan.surplus);
+    let uids_to_delete: std::collections::HashSet<&str> =
+        pods_to_delete.map(|pod| meta::uid(&pod.metadata)).collect();
+    let remaining_pods =
+        || active.iter().filter(|pod| !uids_to_delete.contains(meta::uid(&pod.metadata)));
+    let already_terminating =
         observed.iter().filter(|pod| meta::is_deleting(&pod.metadata) && !pods::is_terminal(pod));
-    plan.status.terminating = Some(number(ended.count().saturating_add(deleting.len())));
-    plan.status.active = Some(number(staying().count())).filter(|count| *count != 0);
-    plan.status.ready = Some(number(staying().filter(|pod| pods::is_ready(pod)).count()));
+
+    let terminating_count = already_terminating.count().saturating_add(uids_to_delete.len());
+    let active_count = remaining_pods().count();
+    let ready_count = remaining_pods().filter(|pod| pods::is_ready(pod)).count();
+    plan.status.terminating = Some(to_i32(terminating_count));
+    plan.status.active = (active_count > 0).then_some(to_i32(active_count));
+    plan.status.ready = Some(to_i32(ready_count));
 }
 
 /// The failure of the job, if it has exceeded one of its limits.
-fn failure(
+fn detect_job_failure(
     spec: &JobSpec,
     observed: &[Arc<Pod>],
-    tally: &Tally,
-    deadline: Option<Duration>,
-) -> Option<Ending> {
-    let failed = || observed.iter().filter(|pod| has_result(pod) && has_failed(spec, pod));
-    let by_policy = spec.pod_failure_policy.as_ref().and_then(|_| {
-        failed().find_map(|pod| match judge(spec, pod) {
-            Failure::EndsJob(message) => Some(message),
-            Failure::Counts | Failure::Ignored | Failure::EndsIndex => None,
-        })
-    });
-    if let Some(message) = by_policy {
-        return Some(Ending::failure("PodFailurePolicy", &message));
+    results: &PodResults,
+    time_to_deadline: Option<Duration>,
+) -> Option<JobOutcome> {
+    if spec.pod_failure_policy.is_some() {
+        let failed_pods =
+            observed.iter().filter(|pod| pod_outcome_counts(pod) && has_pod_failed(spec, pod));
+        for pod in failed_pods {
+            if let FailureAction::FailJob(message) = failure_action_for_pod(spec, pod) {
+                return Some(JobOutcome::failure("PodFailurePolicy", &message));
+            }
+        }
     }
     let limit = spec.backoff_limit.unwrap_or(6);
-    if tally.failed > limit || restarts_exceed(spec, observed, limit) {
+    if results.failed > limit || restarts_reach_backoff_limit(spec, observed, limit) {
         let message = "Job has reached the specified backoff limit";
-        return Some(Ending::failure("BackoffLimitExceeded", message));
+        return Some(JobOutcome::failure("BackoffLimitExceeded", message));
     }
-    if deadline.is_some_and(|rest| rest.is_zero()) {
+    if time_to_deadline.is_some_and(|remaining| remaining.is_zero()) {
         let message = "Job was active longer than specified deadline";
-        return Some(Ending::failure(reasons::DEADLINE_EXCEEDED, message));
+        return Some(JobOutcome::failure(reasons::DEADLINE_EXCEEDED, message));
     }
-    let given_up = tally.failed_indexes.as_ref()?.count();
-    if spec.max_failed_indexes.is_some_and(|limit| given_up > limit) {
+    let failed_index_count = results.failed_indexes.as_ref()?.count();
+    if spec.max_failed_indexes.is_some_and(|limit| failed_index_count > limit) {
         let message = "Job has exceeded the specified maximal number of failed indexes";
-        return Some(Ending::failure("MaxFailedIndexesExceeded", message));
+        return Some(JobOutcome::failure("MaxFailedIndexesExceeded", message));
     }
-    let over = given_up.saturating_add(tally.succeeded) >= spec.completions.unwrap_or(0);
-    (given_up > 0 && over).then(|| Ending::failure("FailedIndexes", "Job has failed indexes"))
+    let finished_index_count = failed_index_count.saturating_add(results.succeeded);
+    let have_all_indexes_finished = finished_index_count >= spec.completions.unwrap_or(0);
+    if failed_index_count > 0 && have_all_indexes_finished {
+        return Some(JobOutcome::failure("FailedIndexes", "Job has failed indexes"));
+    }
+    None
 }
 
 /// Whether the restarts of containers within their pods exceed the limit for failed
 /// pods.
-fn restarts_exceed(spec: &JobSpec, observed: &[Arc<Pod>], limit: i32) -> bool {
+fn restarts_reach_backoff_limit(spec: &JobSpec, observed: &[Arc<Pod>], limit: i32) -> bool {
     let policy = spec.template.spec.as_ref().and_then(|pod| pod.restart_policy.as_deref());
     if policy != Some("OnFailure") {
         return false;
     }
-    let living = observed.iter().filter(|pod| !pods::is_terminal(pod));
-    let statuses = living.flat_map(|pod| &pod.status).flat_map(|status| {
+    let unfinished_pods = observed.iter().filter(|pod| !pods::is_terminal(pod));
+    let statuses = unfinished_pods.flat_map(|pod| &pod.status).flat_map(|status| {
         status.container_statuses.iter().chain(&status.init_container_statuses).flatten()
     });
     let restarts: i64 = statuses.map(|container| i64::from(container.restart_count)).sum();
     restarts >= i64::from(limit.max(1))
 }
 
-/// The success of the job, if it is complete. `idle` says that no pod is active.
-fn success(spec: &JobSpec, tally: &Tally, idle: bool) -> Option<Ending> {
+/// The success of the job, if it is complete. `has_no_active_pods` says that no pod is active.
+fn detect_job_success(
+    spec: &JobSpec,
+    results: &PodResults,
+    has_no_active_pods: bool,
+) -> Option<JobOutcome> {
     let completions = spec.completions.unwrap_or(0);
-    if let Some(message) = is_enough(spec.success_policy.as_ref(), completions, &tally.completed) {
-        return Some(Ending::success("SuccessPolicy", &message));
+    if let Some(message) = success_policy_match_message(
+        spec.success_policy.as_ref(),
+        completions,
+        &results.completed_indexes,
+    ) {
+        return Some(JobOutcome::success("SuccessPolicy", &message));
     }
-    let complete = match spec.completions {
-        Some(completions) => tally.succeeded >= completions,
+    let is_complete = match spec.completions {
+        Some(completions) => results.succeeded >= completions,
         // A work queue: complete when one pod has succeeded and the others have ended.
-        None => tally.succeeded > 0 && idle,
+        None => results.succeeded > 0 && has_no_active_pods,
     };
     let message = "Reached expected number of succeeded pods";
-    complete.then(|| Ending::success("CompletionsReached", message))
+    is_complete.then(|| JobOutcome::success("CompletionsReached", message))
 }
 
 /// Input to the number of pods of an unfinished job.
-struct Pods<'a> {
+struct PodPlanner<'a> {
     spec: &'a JobSpec,
     observed: &'a [Arc<Pod>],
-    tally: &'a Tally,
+    results: &'a PodResults,
     /// Failed pods that need a replacement, by index.
-    to_replace: &'a BTreeMap<i32, Arc<Pod>>,
+    awaiting_replacement: &'a BTreeMap<i32, Arc<Pod>>,
     /// Remaining back-off of the whole job.
-    rest: Option<Duration>,
+    job_back_off: Option<Duration>,
 }
 
-impl Pods<'_> {
-    fn plan(&self, active: &[Arc<Pod>], now: Timestamp, plan: &mut Plan) {
+impl PodPlanner<'_> {
+    fn plan_active_pods(&self, active: &[Arc<Pod>], now: Timestamp, plan: &mut JobPlan) {
         let parallelism = usize::try_from(self.spec.parallelism.unwrap_or(1)).unwrap_or(0);
-        let wanted = match self.spec.completions {
+        let desired = match self.spec.completions {
             Some(completions) => {
-                let rest = completions.saturating_sub(self.tally.succeeded);
-                parallelism.min(usize::try_from(rest).unwrap_or(0))
+                let remaining_completions = completions.saturating_sub(self.results.succeeded);
+                parallelism.min(usize::try_from(remaining_completions).unwrap_or(0))
             }
-            None if self.tally.succeeded > 0 => active.len(),
+            // A Job without `completions` starts no more pods after its first success.
+            None if self.results.succeeded > 0 => active.len(),
             None => parallelism,
         };
-        plan.surplus = self.surplus(active, wanted);
+        plan.surplus = self.select_surplus_pods(active, desired);
         if !plan.surplus.is_empty() {
             return;
         }
-        let deleting: Vec<&Arc<Pod>> = (self.observed.iter())
-            .filter(|_| replaces_only_failed(self.spec))
-            .filter(|pod| meta::is_deleting(&pod.metadata) && !pods::is_terminal(pod))
-            .collect();
-        let missing = wanted.saturating_sub(active.len()).saturating_sub(deleting.len()).min(BURST);
-        if missing == 0 {
+
+        // If the Job replaces only failed pods, a terminating pod still occupies its place.
+        let mut terminating: Vec<&Arc<Pod>> = Vec::new();
+        if replaces_only_failed_pods(self.spec) {
+            let is_terminating =
+                |pod: &&Arc<Pod>| meta::is_deleting(&pod.metadata) && !pods::is_terminal(pod);
+            terminating.extend(self.observed.iter().filter(is_terminating));
+        }
+        let existing = active.len().saturating_add(terminating.len());
+        let missing_count = desired.saturating_sub(existing).min(MAX_PODS_PER_PASS);
+        if missing_count == 0 {
             return;
         }
-        if self.tally.failed_indexes.is_none()
-            && let Some(wait) = self.rest
-        {
-            plan.next = Some(wait);
+
+        // With `backoffLimitPerIndex`, each index has its own back-off instead of the Job's.
+        let has_back_off_per_index = self.results.failed_indexes.is_some();
+        if !has_back_off_per_index && let Some(wait) = self.job_back_off {
+            plan.next_pass_in = Some(wait);
             return;
         }
         if !is_indexed(self.spec) {
-            plan.create = vec![NewPod::default(); missing];
+            plan.create = vec![PlannedPod::default(); missing_count];
             return;
         }
-        let taken = active.iter().chain(deleting).filter_map(|pod| index_of(pod));
-        let mut taken = self.tally.completed.with(taken);
-        if let Some(given_up) = &self.tally.failed_indexes {
-            taken = taken.union(given_up);
+
+        // Create pods for the lowest indexes that have no pod and no final result.
+        let indexes_with_pod =
+            active.iter().chain(terminating).filter_map(|pod| completion_index(pod));
+        let mut taken_indexes = self.results.completed_indexes.with(indexes_with_pod);
+        if let Some(failed_indexes) = &self.results.failed_indexes {
+            taken_indexes = taken_indexes.union(failed_indexes);
         }
-        for index in taken.missing(self.spec.completions.unwrap_or(0)).take(missing) {
-            let before = self.to_replace.get(&index);
-            let rest = before.and_then(|pod| {
-                rest_after(accounting::ended_at(pod)?, accounting::failures(pod), now)
+        let completions = self.spec.completions.unwrap_or(0);
+        for index in taken_indexes.missing(completions).take(missing_count) {
+            let failed_pod = self.awaiting_replacement.get(&index);
+            let index_back_off = failed_pod.and_then(|pod| {
+                let failed_at = accounting::pod_finished_at(pod)?;
+                remaining_back_off(failed_at, accounting::earlier_index_failures(pod), now)
             });
-            match rest {
-                Some(wait) => plan.next = Some(plan.next.map_or(wait, |known| known.min(wait))),
-                None => plan.create.push(self.new_pod(index, before)),
+            match index_back_off {
+                Some(wait) => {
+                    plan.next_pass_in =
+                        Some(plan.next_pass_in.map_or(wait, |earlier| earlier.min(wait)))
+                }
+                None => plan.create.push(self.plan_indexed_pod(index, failed_pod)),
             }
         }
     }
 
-    fn new_pod(&self, index: i32, before: Option<&Arc<Pod>>) -> NewPod {
-        let failures = self.tally.failed_indexes.as_ref().map(|_| {
-            let Some(before) = before else { return (0, 0) };
-            let ignored = judge(self.spec, before) == Failure::Ignored;
-            let more = |annotation, one: bool| {
-                accounting::number(before, annotation).saturating_add(i32::from(one))
-            };
-            (more(super::INDEX_FAILURES, !ignored), more(super::INDEX_IGNORED_FAILURES, ignored))
-        });
-        NewPod { index: Some(index), failures }
+    fn plan_indexed_pod(&self, index: i32, failed_pod: Option<&Arc<Pod>>) -> PlannedPod {
+        let has_limit_per_index = self.results.failed_indexes.is_some();
+        if !has_limit_per_index {
+            return PlannedPod { index: Some(index), failures: None };
+        }
+        let Some(failed_pod) = failed_pod else {
+            return PlannedPod { index: Some(index), failures: Some((0, 0)) };
+        };
+        let mut counted =
+            accounting::count_in_annotation(failed_pod, super::INDEX_FAILURES_ANNOTATION);
+        let mut ignored =
+            accounting::count_in_annotation(failed_pod, super::INDEX_IGNORED_FAILURES_ANNOTATION);
+        if failure_action_for_pod(self.spec, failed_pod) == FailureAction::Ignore {
+            ignored = ignored.saturating_add(1);
+        } else {
+            counted = counted.saturating_add(1);
+        }
+        PlannedPod { index: Some(index), failures: Some((counted, ignored)) }
     }
 
-    /// The pods beyond `wanted`: first those whose index is out of range or taken by
+    /// The pods beyond `desired`: first those whose index is out of range or taken by
     /// another pod, then those that have made the least progress.
-    fn surplus(&self, active: &[Arc<Pod>], wanted: usize) -> Vec<Arc<Pod>> {
+    fn select_surplus_pods(&self, active: &[Arc<Pod>], desired: usize) -> Vec<Arc<Pod>> {
         let mut sorted = active.to_vec();
         sorted.sort_by_key(|pod| {
             let is_bound = !pods::node_name(pod).is_empty();
             // An earlier pass may have released a pod and failed to delete it.
-            let state =
-                (is_tracked(pod), is_bound, pods::phase(pod) == "Running", pods::is_ready(pod));
+            let progress = (
+                has_tracking_finalizer(pod),
+                is_bound,
+                pods::phase(pod) == "Running",
+                pods::is_ready(pod),
+            );
             let created = pod.metadata.creation_timestamp.clone();
-            (std::cmp::Reverse(state), pods::ready_since(pod), pods::restarts(pod), created)
+            (
+                std::cmp::Reverse(progress),
+                pods::ready_since(pod),
+                pods::max_restart_counts(pod),
+                created,
+            )
         });
-        let mut parts = std::collections::BTreeSet::new();
-        let (mut kept, mut surplus): (Vec<_>, Vec<_>) = sorted.into_iter().partition(|pod| {
-            !is_indexed(self.spec) || (is_in_range(self.spec, pod) && parts.insert(index_of(pod)))
-        });
-        surplus.extend(kept.drain(wanted.min(kept.len())..).rev());
-        surplus.truncate(BURST);
+
+        // In an indexed Job, keep only the first pod of each valid index.
+        let mut seen_indexes = std::collections::BTreeSet::new();
+        let (mut candidates_to_keep, mut surplus): (Vec<_>, Vec<_>) =
+            sorted.into_iter().partition(|pod| {
+                !is_indexed(self.spec)
+                    || (is_index_in_range(self.spec, pod)
+                        && seen_indexes.insert(completion_index(pod)))
+            });
+        let keep_count = desired.min(candidates_to_keep.len());
+        surplus.extend(candidates_to_keep.drain(keep_count..).rev());
+        surplus.truncate(MAX_PODS_PER_PASS);
         surplus
     }
 }

@@ -17,7 +17,7 @@ use crate::testing::at;
 use crate::workloads::revisions::REVISION_LABEL;
 
 /// The set `web` with the label `app=web`.
-pub(super) fn set(replicas: i32) -> StatefulSet {
+pub(super) fn stateful_set(replicas: i32) -> StatefulSet {
     let match_labels = testing::labels(&[("app", "web")]);
     StatefulSet {
         metadata: testing::meta("web"),
@@ -45,7 +45,7 @@ pub(super) fn claim_template(name: &str) -> PersistentVolumeClaim {
 }
 
 /// A pod of `web`: its ordinal, its revision, and its state.
-fn pod(ordinal: i32, revision: &str, state: &str) -> Arc<Pod> {
+fn pod_in_state(ordinal: i32, revision: &str, state: &str) -> Arc<Pod> {
     let name = pod_name("web", ordinal);
     let mut pod = match state {
         "ready" | "deleting" => testing::ready_pod(&name, at(0)),
@@ -62,39 +62,47 @@ fn pod(ordinal: i32, revision: &str, state: &str) -> Arc<Pod> {
     Arc::new(pod)
 }
 
-fn view<'a>(set: &'a StatefulSet, pods: &'a BTreeMap<i32, Arc<Pod>>) -> View<'a> {
-    View {
+fn observed_state<'a>(
+    set: &'a StatefulSet,
+    pods: &'a BTreeMap<i32, Arc<Pod>>,
+) -> ObservedState<'a> {
+    ObservedState {
         set,
         spec: set.spec.as_ref().unwrap(),
-        current: "old",
-        update: "new",
+        current_revision: "old",
+        update_revision: "new",
         pods,
-        claim: &|_| None,
-        rest: &|_| None,
+        find_claim: &|_| None,
+        remaining_back_off: &|_| None,
         now: at(100),
     }
 }
 
 /// The steps in short: `+1 new` creates, `-1` deletes.
-fn short(steps: &[Step]) -> Vec<String> {
+fn summarize_steps(steps: &[PlanStep]) -> Vec<String> {
     let name = |pod: &Pod| meta::name(&pod.metadata).trim_start_matches("web-").to_owned();
-    let text = |step: &Step| match step {
-        Step::Create(ordinal, revision) => format!("+{ordinal} {revision}"),
-        Step::Delete(pod) | Step::Replace(_, pod) => format!("-{}", name(pod)),
-        Step::Claim(ordinal) => format!("claim {ordinal}"),
-        Step::Label(ordinal, _) => format!("label {ordinal}"),
-        Step::Own(claim, owners) => format!("own {} {}", meta::name(&claim.metadata), owners.len()),
+    let text = |step: &PlanStep| match step {
+        PlanStep::CreatePod(ordinal, revision) => format!("+{ordinal} {revision}"),
+        PlanStep::DeletePod(pod) | PlanStep::DeleteFailedPod(_, pod) => format!("-{}", name(pod)),
+        PlanStep::CreateClaims(ordinal) => format!("claim {ordinal}"),
+        PlanStep::RestoreLabels(ordinal, _) => format!("label {ordinal}"),
+        PlanStep::SetClaimOwners(claim, owners) => {
+            format!("own {} {}", meta::name(&claim.metadata), owners.len())
+        }
     };
     steps.iter().map(text).collect()
 }
 
-fn planned(set: &StatefulSet, pods: &[Arc<Pod>]) -> Vec<String> {
-    let ordinal = |pod: &Pod| ordinal_of("web", meta::name(&pod.metadata)).unwrap();
+fn plan_summary(set: &StatefulSet, pods: &[Arc<Pod>]) -> Vec<String> {
+    let ordinal = |pod: &Pod| ordinal_in_pod_name("web", meta::name(&pod.metadata)).unwrap();
     let pods = pods.iter().map(|pod| (ordinal(pod), Arc::clone(pod))).collect();
-    short(&plan(&view(set, &pods)).steps)
+    summarize_steps(&plan_stateful_set(&observed_state(set, &pods)).steps)
 }
 
-fn rolling(partition: i32, max_unavailable: Option<IntOrString>) -> StatefulSetUpdateStrategy {
+fn rolling_update_strategy(
+    partition: i32,
+    max_unavailable: Option<IntOrString>,
+) -> StatefulSetUpdateStrategy {
     StatefulSetUpdateStrategy {
         type_: Some("RollingUpdate".into()),
         rolling_update: Some(RollingUpdateStatefulSetStrategy {
@@ -107,10 +115,10 @@ fn rolling(partition: i32, max_unavailable: Option<IntOrString>) -> StatefulSetU
 #[test]
 fn pods_are_created_replaced_and_deleted_in_order() {
     type Case<'a> = (&'a str, i32, Vec<Arc<Pod>>, &'a [&'a str], &'a [&'a str]);
-    let ready = |ordinal| pod(ordinal, "new", "ready");
-    let unready = |ordinal| pod(ordinal, "new", "unready");
-    let failed = |ordinal| pod(ordinal, "new", "failed");
-    let deleting = |ordinal| pod(ordinal, "new", "deleting");
+    let ready = |ordinal| pod_in_state(ordinal, "new", "ready");
+    let unready = |ordinal| pod_in_state(ordinal, "new", "unready");
+    let failed = |ordinal| pod_in_state(ordinal, "new", "failed");
+    let deleting = |ordinal| pod_in_state(ordinal, "new", "deleting");
     let cases: [Case<'_>; 15] = [
         ("none yet", 3, vec![], &["+0 new"], &["+0 new", "+1 new", "+2 new"]),
         ("the first is not ready", 2, vec![unready(0)], &[], &["+1 new"]),
@@ -129,80 +137,116 @@ fn pods_are_created_replaced_and_deleted_in_order() {
         ("to zero", 0, vec![ready(0)], &["-0"], &["-0"]),
     ];
     for (name, replicas, pods, ordered, parallel) in cases {
-        let mut set = set(replicas);
-        assert_eq!(planned(&set, &pods), ordered, "ordered: {name}");
+        let mut set = stateful_set(replicas);
+        assert_eq!(plan_summary(&set, &pods), ordered, "ordered: {name}");
         set.spec.as_mut().unwrap().pod_management_policy = Some("Parallel".into());
-        assert_eq!(planned(&set, &pods), parallel, "parallel: {name}");
+        assert_eq!(plan_summary(&set, &pods), parallel, "parallel: {name}");
     }
 }
 
 #[test]
 fn updates_replace_pods_from_the_highest_ordinal_down() {
-    let old = |ordinal| pod(ordinal, "old", "ready");
-    let new = |ordinal| pod(ordinal, "new", "ready");
+    let old = |ordinal| pod_in_state(ordinal, "old", "ready");
+    let new = |ordinal| pod_in_state(ordinal, "new", "ready");
     let all_old = || vec![old(0), old(1), old(2), old(3)];
     let percent = |text: &str| Some(IntOrString::String(text.into()));
     let on_delete =
         StatefulSetUpdateStrategy { type_: Some("OnDelete".into()), rolling_update: None };
-    let bare = || StatefulSetUpdateStrategy { rolling_update: None, ..rolling(0, None) };
-    let stalled = || vec![old(1), old(2), pod(3, "new", "unready")];
+    let without_partition =
+        || StatefulSetUpdateStrategy { rolling_update: None, ..rolling_update_strategy(0, None) };
+    let stalled = || vec![old(1), old(2), pod_in_state(3, "new", "unready")];
     type Case<'a> = (&'a str, StatefulSetUpdateStrategy, Vec<Arc<Pod>>, &'a [&'a str]);
     let cases: [Case<'_>; 13] = [
-        ("lost in a stalled update", rolling(0, None), stalled(), &["+0 new"]),
-        ("the same without a partition", bare(), stalled(), &["+0 old"]),
-        ("its turn without a partition", bare(), vec![old(0), old(1), new(3)], &["+2 new"]),
-        ("one by one", rolling(0, None), all_old(), &["-3"]),
-        ("the next", rolling(0, None), vec![old(0), old(1), old(2), new(3)], &["-2"]),
-        ("a canary", rolling(3, None), all_old(), &["-3"]),
-        ("the canary is done", rolling(3, None), vec![old(0), old(1), old(2), new(3)], &[]),
-        ("a partition above all", rolling(9, None), all_old(), &[]),
-        ("two at a time", rolling(0, Some(IntOrString::Int(2))), all_old(), &["-3", "-2"]),
-        ("half, rounded down", rolling(0, percent("70%")), all_old(), &["-3", "-2"]),
-        ("at least one", rolling(0, percent("1%")), all_old(), &["-3"]),
+        ("lost in a stalled update", rolling_update_strategy(0, None), stalled(), &["+0 new"]),
+        ("the same without a partition", without_partition(), stalled(), &["+0 old"]),
+        (
+            "its turn without a partition",
+            without_partition(),
+            vec![old(0), old(1), new(3)],
+            &["+2 new"],
+        ),
+        ("one by one", rolling_update_strategy(0, None), all_old(), &["-3"]),
+        (
+            "the next",
+            rolling_update_strategy(0, None),
+            vec![old(0), old(1), old(2), new(3)],
+            &["-2"],
+        ),
+        ("a canary", rolling_update_strategy(3, None), all_old(), &["-3"]),
+        (
+            "the canary is done",
+            rolling_update_strategy(3, None),
+            vec![old(0), old(1), old(2), new(3)],
+            &[],
+        ),
+        ("a partition above all", rolling_update_strategy(9, None), all_old(), &[]),
+        (
+            "two at a time",
+            rolling_update_strategy(0, Some(IntOrString::Int(2))),
+            all_old(),
+            &["-3", "-2"],
+        ),
+        (
+            "half, rounded down",
+            rolling_update_strategy(0, percent("70%")),
+            all_old(),
+            &["-3", "-2"],
+        ),
+        ("at least one", rolling_update_strategy(0, percent("1%")), all_old(), &["-3"]),
         ("by hand", on_delete.clone(), all_old(), &[]),
         ("replaced by hand", on_delete, vec![old(0), old(1), old(2)], &["+3 new"]),
     ];
     for (name, strategy, pods, expected) in cases {
-        let mut set = set(4);
+        let mut set = stateful_set(4);
         set.spec.as_mut().unwrap().update_strategy = Some(strategy);
-        assert_eq!(planned(&set, &pods), expected, "{name}");
+        assert_eq!(plan_summary(&set, &pods), expected, "{name}");
     }
-    let mut set = set(4);
-    set.spec.as_mut().unwrap().update_strategy = Some(rolling(2, None));
+    let mut set = stateful_set(4);
+    set.spec.as_mut().unwrap().update_strategy = Some(rolling_update_strategy(2, None));
     let pods = [old(0), new(3)];
-    assert_eq!(planned(&set, &pods), ["+1 old"], "below the partition pods keep their template");
+    assert_eq!(
+        plan_summary(&set, &pods),
+        ["+1 old"],
+        "below the partition pods keep their template"
+    );
 }
 
 #[test]
 fn an_ordered_set_replaces_an_outdated_pod_that_has_never_run() {
-    let ready = |at, of| pod(at, of, "ready");
-    let stuck = |at, of| pod(at, of, "pending");
+    let ready = |ordinal, revision| pod_in_state(ordinal, revision, "ready");
+    let stuck = |ordinal, revision| pod_in_state(ordinal, revision, "pending");
     let mut initializing = stuck(1, "typo");
     Arc::make_mut(&mut initializing).status = Some(testing::typed(serde_json::json!({
         "phase": "Pending", "initContainerStatuses": [{"state": {"running": {}}}]})));
-    let manual = StatefulSetUpdateStrategy { type_: Some("OnDelete".into()), rolling_update: None };
-    let usual = || rolling(0, None);
+    let on_delete =
+        StatefulSetUpdateStrategy { type_: Some("OnDelete".into()), rolling_update: None };
+    let default_strategy = || rolling_update_strategy(0, None);
     for (name, strategy, pods, expected) in [
-        ("undone", usual(), vec![ready(0, "new"), stuck(1, "typo")], "-1"),
-        ("wrong from the start", usual(), vec![stuck(0, "old")], "-0"),
-        ("lost during the mistake", usual(), vec![stuck(0, "typo"), ready(1, "old")], "-0"),
-        ("not corrected", usual(), vec![ready(0, "old"), stuck(1, "new")], ""),
-        ("both start anew", usual(), vec![stuck(0, "old"), stuck(1, "new")], ""),
-        ("not its turn", usual(), vec![stuck(0, "old"), ready(1, "old")], ""),
-        ("an init container runs", usual(), vec![ready(0, "new"), initializing], ""),
-        ("below the partition", rolling(1, None), vec![stuck(0, "old")], ""),
-        ("by hand", manual, vec![stuck(0, "old")], ""),
+        ("undone", default_strategy(), vec![ready(0, "new"), stuck(1, "typo")], "-1"),
+        ("wrong from the start", default_strategy(), vec![stuck(0, "old")], "-0"),
+        (
+            "lost during the mistake",
+            default_strategy(),
+            vec![stuck(0, "typo"), ready(1, "old")],
+            "-0",
+        ),
+        ("not corrected", default_strategy(), vec![ready(0, "old"), stuck(1, "new")], ""),
+        ("both start anew", default_strategy(), vec![stuck(0, "old"), stuck(1, "new")], ""),
+        ("not its turn", default_strategy(), vec![stuck(0, "old"), ready(1, "old")], ""),
+        ("an init container runs", default_strategy(), vec![ready(0, "new"), initializing], ""),
+        ("below the partition", rolling_update_strategy(1, None), vec![stuck(0, "old")], ""),
+        ("by hand", on_delete, vec![stuck(0, "old")], ""),
     ] {
-        let mut set = set(2);
+        let mut set = stateful_set(2);
         set.spec.as_mut().unwrap().update_strategy = Some(strategy);
-        assert_eq!(planned(&set, &pods).join(" "), expected, "{name}");
+        assert_eq!(plan_summary(&set, &pods).join(" "), expected, "{name}");
     }
 }
 
 #[test]
 fn parallel_updates_replace_unavailable_pods_first() {
-    let old = |ordinal, state| pod(ordinal, "old", state);
-    let new = |ordinal, state| pod(ordinal, "new", state);
+    let old = |ordinal, state| pod_in_state(ordinal, "old", state);
+    let new = |ordinal, state| pod_in_state(ordinal, "new", state);
     type Case<'a> = (&'a str, i32, Vec<Arc<Pod>>, &'a [&'a str]);
     let cases: [Case<'_>; 11] = [
         ("all broken", 0, vec![old(0, "x"), old(1, "x"), old(2, "x")], &["-2"]),
@@ -223,48 +267,59 @@ fn parallel_updates_replace_unavailable_pods_first() {
         ("broken below", 1, vec![old(0, "x"), old(1, "ready"), old(2, "ready")], &[]),
     ];
     for (name, partition, pods, expected) in cases {
-        let mut set = set(3);
+        let mut set = stateful_set(3);
         let spec = set.spec.as_mut().unwrap();
         spec.pod_management_policy = Some("Parallel".into());
-        spec.update_strategy = Some(rolling(partition, None));
-        assert_eq!(planned(&set, &pods), expected, "{name}");
+        spec.update_strategy = Some(rolling_update_strategy(partition, None));
+        assert_eq!(plan_summary(&set, &pods), expected, "{name}");
     }
 }
 
 #[test]
 fn a_rollback_does_not_wait_for_pods_that_the_update_never_reached() {
-    let mut set = set(3);
+    let mut set = stateful_set(3);
     set.spec.as_mut().unwrap().pod_management_policy = Some("Parallel".into());
-    let pods = [(0, "old"), (1, "old"), (2, "new")].map(|(at, of)| (at, pod(at, of, "x"))).into();
-    assert_eq!(short(&plan(&View { update: "old", ..view(&set, &pods) }).steps), ["-2"]);
+    let pods = [(0, "old"), (1, "old"), (2, "new")]
+        .map(|(ordinal, revision)| (ordinal, pod_in_state(ordinal, revision, "x")))
+        .into();
+    assert_eq!(
+        summarize_steps(
+            &plan_stateful_set(&ObservedState {
+                update_revision: "old",
+                ..observed_state(&set, &pods)
+            })
+            .steps
+        ),
+        ["-2"]
+    );
 }
 
 #[test]
 fn ready_pods_are_not_replaced_at_once_before_they_are_available() {
-    let mut set = set(3);
+    let mut set = stateful_set(3);
     let spec = set.spec.as_mut().unwrap();
     spec.pod_management_policy = Some("Parallel".into());
     spec.min_ready_seconds = Some(10);
-    let pods = [0, 1, 2].map(|ordinal| pod(ordinal, "old", "just ready"));
-    assert_eq!(planned(&set, &pods), [""; 0]);
+    let pods = [0, 1, 2].map(|ordinal| pod_in_state(ordinal, "old", "just ready"));
+    assert_eq!(plan_summary(&set, &pods), [""; 0]);
 }
 
 #[test]
 fn ordinals_may_start_anywhere() {
-    let mut set = set(2);
+    let mut set = stateful_set(2);
     let spec = set.spec.as_mut().unwrap();
     spec.ordinals = Some(StatefulSetOrdinals { start: Some(5) });
-    spec.update_strategy = Some(rolling(1, None));
-    assert_eq!(planned(&set, &[]), ["+5 old"]);
-    let ready = |ordinal| pod(ordinal, "new", "ready");
-    assert_eq!(planned(&set, &[ready(5)]), ["+6 new"]);
-    assert_eq!(planned(&set, &[ready(0), ready(5), ready(6), ready(7)]), ["-7"]);
-    assert_eq!(planned(&set, &[ready(0), ready(5), ready(6)]), ["-0"]);
+    spec.update_strategy = Some(rolling_update_strategy(1, None));
+    assert_eq!(plan_summary(&set, &[]), ["+5 old"]);
+    let ready = |ordinal| pod_in_state(ordinal, "new", "ready");
+    assert_eq!(plan_summary(&set, &[ready(5)]), ["+6 new"]);
+    assert_eq!(plan_summary(&set, &[ready(0), ready(5), ready(6), ready(7)]), ["-7"]);
+    assert_eq!(plan_summary(&set, &[ready(0), ready(5), ready(6)]), ["-0"]);
 }
 
 #[test]
 fn claims_are_created_and_change_owners() {
-    let mut set = set(1);
+    let mut set = stateful_set(1);
     let spec = set.spec.as_mut().unwrap();
     spec.volume_claim_templates = Some(vec![claim_template("data")]);
     spec.persistent_volume_claim_retention_policy =
@@ -273,53 +328,66 @@ fn claims_are_created_and_change_owners() {
             when_scaled: Some("Delete".into()),
         });
     let steps = |pods: &[Arc<Pod>], owner: Option<&Pod>| {
-        let pods = pods
-            .iter()
-            .map(|pod| (ordinal_of("web", meta::name(&pod.metadata)).unwrap(), Arc::clone(pod)));
+        let pods = pods.iter().map(|pod| {
+            (ordinal_in_pod_name("web", meta::name(&pod.metadata)).unwrap(), Arc::clone(pod))
+        });
         let pods = pods.collect();
         let claim = |name: &str| {
             let mut metadata = testing::meta(name);
             metadata.owner_references = owner.map(|pod| vec![meta::controller_reference(pod)]);
             Some(Arc::new(PersistentVolumeClaim { metadata, ..Default::default() }))
         };
-        short(&plan(&View { claim: &claim, ..view(&set, &pods) }).steps)
+        summarize_steps(
+            &plan_stateful_set(&ObservedState {
+                find_claim: &claim,
+                ..observed_state(&set, &pods)
+            })
+            .steps,
+        )
     };
-    let first = pod(0, "new", "ready");
-    let second = pod(1, "new", "ready");
+    let first = pod_in_state(0, "new", "ready");
+    let second = pod_in_state(1, "new", "ready");
     assert_eq!(steps(&[], None), ["+0 new"], "its claim may be there already");
     assert!(steps(&[], Some(&first)).is_empty(), "the claim of the last pod 0 has to go first");
     assert_eq!(steps(&[first, second], None), ["own data-web-1 1", "-1"]);
     for (state, expected) in
         [("deleting", &["own data-web-0 0"][..]), ("failed", &["own data-web-0 0", "-0"])]
     {
-        let pods = [pod(0, "new", state)];
+        let pods = [pod_in_state(0, "new", state)];
         assert_eq!(steps(&pods, Some(&pods[0])), expected, "scaled down and up again");
     }
-    assert_eq!(planned(&set, &[pod(0, "new", "unready")]), ["claim 0"], "a pending pod needs it");
+    assert_eq!(
+        plan_summary(&set, &[pod_in_state(0, "new", "unready")]),
+        ["claim 0"],
+        "a pending pod needs it"
+    );
 }
 
 #[test]
 fn a_failed_pod_is_replaced_after_its_back_off() {
-    let set = set(1);
-    let pods = [(0, pod(0, "new", "failed"))].into();
-    let rest = Some(Duration::from_secs(4));
-    let resting = plan(&View { rest: &|_| rest, ..view(&set, &pods) });
-    assert_eq!((resting.steps.len(), resting.next), (0, rest));
+    let set = stateful_set(1);
+    let pods = [(0, pod_in_state(0, "new", "failed"))].into();
+    let back_off = Some(Duration::from_secs(4));
+    let waiting_plan = plan_stateful_set(&ObservedState {
+        remaining_back_off: &|_| back_off,
+        ..observed_state(&set, &pods)
+    });
+    assert_eq!((waiting_plan.steps.len(), waiting_plan.next_pass_in), (0, back_off));
 }
 
 #[test]
 fn status_counts_pods() {
-    let mut set = set(4);
+    let mut set = stateful_set(4);
     set.metadata.generation = Some(7);
     set.spec.as_mut().unwrap().min_ready_seconds = Some(10);
     let pods = [
-        (0, pod(0, "old", "ready")),
-        (1, pod(1, "new", "just ready")),
-        (2, pod(2, "new", "unready")),
-        (3, pod(3, "old", "deleting")),
+        (0, pod_in_state(0, "old", "ready")),
+        (1, pod_in_state(1, "new", "just ready")),
+        (2, pod_in_state(2, "new", "unready")),
+        (3, pod_in_state(3, "old", "deleting")),
     ];
     let pods = pods.into();
-    let (status, next) = plan_status(&view(&set, &pods));
+    let (status, next) = plan_status(&observed_state(&set, &pods));
     let expected = StatefulSetStatus {
         replicas: 4,
         ready_replicas: Some(3),
@@ -334,44 +402,56 @@ fn status_counts_pods() {
     };
     assert_eq!((status, next), (expected, Some(Duration::from_secs(7))));
 
-    let done = (0..4).map(|ordinal| (ordinal, pod(ordinal, "new", "ready"))).collect();
-    let (status, _) = plan_status(&view(&set, &done));
+    let done = (0..4).map(|ordinal| (ordinal, pod_in_state(ordinal, "new", "ready"))).collect();
+    let (status, _) = plan_status(&observed_state(&set, &done));
     assert_eq!(status.current_revision.as_deref(), Some("new"), "the update is complete");
     assert_eq!(status.current_replicas, Some(4));
 }
 
 #[test]
 fn the_largest_numbers_do_not_overflow() {
-    let mut set = set(i32::MAX);
+    let mut set = stateful_set(i32::MAX);
     let spec = set.spec.as_mut().unwrap();
     spec.ordinals = Some(StatefulSetOrdinals { start: Some(i32::MAX - 1) });
     spec.min_ready_seconds = Some(i32::MAX);
-    spec.update_strategy = Some(rolling(i32::MAX, Some(IntOrString::Int(i32::MAX))));
-    assert_eq!(planned(&set, &[]).len(), 1);
+    spec.update_strategy =
+        Some(rolling_update_strategy(i32::MAX, Some(IntOrString::Int(i32::MAX))));
+    assert_eq!(plan_summary(&set, &[]).len(), 1);
     let spec = set.spec.as_mut().unwrap();
-    (spec.ordinals, spec.pod_management_policy) = (None, Some("Parallel".into()));
-    assert_eq!(planned(&set, &[]).len(), crate::workloads::pod_control::BURST, "per pass");
+    spec.ordinals = None;
+    spec.pod_management_policy = Some("Parallel".into());
+    assert_eq!(
+        plan_summary(&set, &[]).len(),
+        crate::workloads::pod_control::MAX_PODS_PER_PASS,
+        "per pass"
+    );
 }
 
 #[tokio::test]
 async fn a_failed_pod_is_deleted_though_another_one_is_refused() {
-    let (client, asked) = testing::server([403]);
+    let (client, requests) = testing::fake_server([403]);
     let (controller, _) = StatefulSets::new(&testing::context(client));
     let key = &Key::new("default", "web");
-    let set = &set(2);
+    let set = &stateful_set(2);
     let spec = set.spec.as_ref().unwrap();
-    let current = &ControllerRevision::default();
-    let pods = controller.pods.of(key, set);
-    let steps = vec![Step::Replace(0, pod(0, "new", "failed")), Step::Create(1, "new".into())];
-    Apply { controller: &controller, key, set, spec, current, pods }.run(steps).await.unwrap_err();
-    assert_eq!(asked.lock()[0].0, "DELETE /api/v1/namespaces/default/pods/web-0");
+    let current_revision = &ControllerRevision::default();
+    let pods = controller.pods.for_owner(key, set);
+    let steps = vec![
+        PlanStep::DeleteFailedPod(0, pod_in_state(0, "new", "failed")),
+        PlanStep::CreatePod(1, "new".into()),
+    ];
+    PlanExecutor { controller: &controller, key, set, spec, current_revision, pods }
+        .apply_steps(steps)
+        .await
+        .unwrap_err();
+    assert_eq!(requests.lock()[0].0, "DELETE /api/v1/namespaces/default/pods/web-0");
 }
 
 #[tokio::test]
 async fn the_history_is_limited_though_pods_are_refused() {
-    let (client, asked) = testing::server([200, 403]);
+    let (client, requests) = testing::fake_server([200, 403]);
     let context = testing::context(client);
-    let mut set = set(1);
+    let mut set = stateful_set(1);
     set.spec.as_mut().unwrap().revision_history_limit = Some(0);
     for number in [1, 2] {
         let metadata = ObjectMeta {
@@ -386,7 +466,7 @@ async fn the_history_is_limited_though_pods_are_refused() {
     }
     context.caches.stateful_sets.apply(set);
     StatefulSets::new(&context).0.pass(&Key::new("default", "web")).await.unwrap_err();
-    let asked = asked.lock();
-    assert_eq!(asked[1].0, "DELETE /apis/apps/v1/namespaces/default/controllerrevisions/web-r1");
-    assert_eq!(asked[2].0, "POST /api/v1/namespaces/default/pods");
+    let requests = requests.lock();
+    assert_eq!(requests[1].0, "DELETE /apis/apps/v1/namespaces/default/controllerrevisions/web-r1");
+    assert_eq!(requests[2].0, "POST /api/v1/namespaces/default/pods");
 }

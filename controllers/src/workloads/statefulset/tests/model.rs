@@ -9,7 +9,7 @@ use proptest::prelude::*;
 use super::*;
 
 #[derive(Debug, Clone)]
-enum Event {
+enum ModelEvent {
     /// The controller makes a pass, on the state of so many events ago.
     Pass { lag: usize },
     /// The pod of an ordinal becomes ready.
@@ -28,43 +28,44 @@ enum Event {
     Partition(i32),
 }
 
-fn event() -> impl Strategy<Value = Event> {
+fn arbitrary_event() -> impl Strategy<Value = ModelEvent> {
     prop_oneof![
-        8 => (0..3_usize).prop_map(|lag| Event::Pass { lag }),
-        6 => (0..5).prop_map(Event::Ready),
-        1 => (0..5).prop_map(Event::Unready),
-        1 => (0..5).prop_map(Event::Fail),
-        4 => (0..5).prop_map(Event::Gone),
-        1 => (0..5).prop_map(Event::Scale),
-        1 => Just(Event::Update),
-        1 => (0..5).prop_map(Event::Partition),
+        8 => (0..3_usize).prop_map(|lag| ModelEvent::Pass { lag }),
+        6 => (0..5).prop_map(ModelEvent::Ready),
+        1 => (0..5).prop_map(ModelEvent::Unready),
+        1 => (0..5).prop_map(ModelEvent::Fail),
+        4 => (0..5).prop_map(ModelEvent::Gone),
+        1 => (0..5).prop_map(ModelEvent::Scale),
+        1 => Just(ModelEvent::Update),
+        1 => (0..5).prop_map(ModelEvent::Partition),
     ]
 }
 
 #[derive(Debug, Clone)]
-struct Model {
+struct ClusterModel {
     set: StatefulSet,
     /// Number of the newest template, and of the one below the partition.
-    update: u32,
-    current: u32,
+    update_revision: u32,
+    current_revision: u32,
     /// The pods on the server. A map, since it refuses a second pod of a name.
     pods: BTreeMap<i32, Arc<Pod>>,
 }
 
-impl Model {
+impl ClusterModel {
     fn new(policy: &str, max_unavailable: i32) -> Self {
-        let mut set = set(3);
+        let mut set = stateful_set(3);
         let spec = set.spec.as_mut().unwrap();
         spec.pod_management_policy = Some(policy.into());
-        spec.update_strategy = Some(rolling(0, Some(IntOrString::Int(max_unavailable))));
-        Self { set, update: 1, current: 1, pods: BTreeMap::new() }
+        spec.update_strategy =
+            Some(rolling_update_strategy(0, Some(IntOrString::Int(max_unavailable))));
+        Self { set, update_revision: 1, current_revision: 1, pods: BTreeMap::new() }
     }
 
-    fn spec(&mut self) -> &mut StatefulSetSpec {
+    fn spec_mut(&mut self) -> &mut StatefulSetSpec {
         self.set.spec.as_mut().unwrap()
     }
 
-    fn change(&mut self, ordinal: i32, change: impl FnOnce(&mut Pod)) {
+    fn change_unfinished_pod(&mut self, ordinal: i32, change: impl FnOnce(&mut Pod)) {
         if let Some(pod) = self.pods.get_mut(&ordinal)
             && !pods::is_terminal(pod)
         {
@@ -72,97 +73,111 @@ impl Model {
         }
     }
 
-    fn set_state(&mut self, ordinal: i32, state: &str) {
-        self.change(ordinal, |pod| {
-            let revision = revision_of(pod).to_owned();
-            pod.status.clone_from(&super::pod(ordinal, &revision, state).status);
+    fn set_pod_state(&mut self, ordinal: i32, state: &str) {
+        self.change_unfinished_pod(ordinal, |pod| {
+            let revision = pod_revision_name(pod).to_owned();
+            pod.status.clone_from(&super::pod_in_state(ordinal, &revision, state).status);
         });
     }
 
     /// The plan of a pass that sees `observed`.
-    fn plan(&self, observed: &Self) -> Vec<Step> {
-        let names = [observed.current, observed.update].map(|number| number.to_string());
-        let view =
-            View { current: &names[0], update: &names[1], ..view(&observed.set, &observed.pods) };
-        plan(&view).steps
+    fn plan_steps(&self, observed: &Self) -> Vec<PlanStep> {
+        let names =
+            [observed.current_revision, observed.update_revision].map(|number| number.to_string());
+        let view = ObservedState {
+            current_revision: &names[0],
+            update_revision: &names[1],
+            ..observed_state(&observed.set, &observed.pods)
+        };
+        plan_stateful_set(&view).steps
     }
 
     /// Applies a plan as the server does.
-    fn apply(&mut self, steps: Vec<Step>) {
+    fn apply_steps(&mut self, steps: Vec<PlanStep>) {
         for step in steps {
             match step {
-                Step::Create(ordinal, revision) => {
-                    let pod = pod(ordinal, &revision, "unready");
+                PlanStep::CreatePod(ordinal, revision) => {
+                    let pod = pod_in_state(ordinal, &revision, "unready");
                     self.pods.entry(ordinal).or_insert(pod);
                 }
-                Step::Delete(pod) | Step::Replace(_, pod) => {
-                    let ordinal = ordinal_of("web", meta::name(&pod.metadata)).unwrap();
+                PlanStep::DeletePod(pod) | PlanStep::DeleteFailedPod(_, pod) => {
+                    let ordinal = ordinal_in_pod_name("web", meta::name(&pod.metadata)).unwrap();
                     // An unscheduled pod and a failed one are gone at once.
-                    if let Some(known) = self.pods.get_mut(&ordinal) {
-                        Arc::make_mut(known).metadata.deletion_timestamp = Some(meta::time(at(1)));
+                    if let Some(stored_pod) = self.pods.get_mut(&ordinal) {
+                        Arc::make_mut(stored_pod).metadata.deletion_timestamp =
+                            Some(meta::time(at(1)));
                     }
                 }
                 other => panic!("not needed here: {other:?}"),
             }
         }
-        let done = self
-            .pods
-            .values()
-            .all(|pod| revision_of(pod) == self.update.to_string() && pods::is_ready(pod));
-        if done && self.pods.len() == usize::try_from(self.spec().replicas.unwrap()).unwrap() {
-            self.current = self.update;
+        let is_update_complete = self.pods.values().all(|pod| {
+            pod_revision_name(pod) == self.update_revision.to_string() && pods::is_ready(pod)
+        });
+        if is_update_complete
+            && self.pods.len() == usize::try_from(self.spec_mut().replicas.unwrap()).unwrap()
+        {
+            self.current_revision = self.update_revision;
         }
     }
 
-    fn happen(&mut self, event: &Event) {
+    fn apply_event(&mut self, event: &ModelEvent) {
         match event {
-            Event::Pass { .. } => {}
-            Event::Ready(ordinal) => self.set_state(*ordinal, "ready"),
-            Event::Unready(ordinal) => self.set_state(*ordinal, "unready"),
-            Event::Fail(ordinal) => self.set_state(*ordinal, "failed"),
-            Event::Gone(ordinal) => {
+            ModelEvent::Pass { .. } => {}
+            ModelEvent::Ready(ordinal) => self.set_pod_state(*ordinal, "ready"),
+            ModelEvent::Unready(ordinal) => self.set_pod_state(*ordinal, "unready"),
+            ModelEvent::Fail(ordinal) => self.set_pod_state(*ordinal, "failed"),
+            ModelEvent::Gone(ordinal) => {
                 if self.pods.get(ordinal).is_some_and(|pod| meta::is_deleting(&pod.metadata)) {
                     self.pods.remove(ordinal);
                 }
             }
-            Event::Scale(replicas) => self.spec().replicas = Some(*replicas),
-            Event::Update => self.update += 1,
-            Event::Partition(partition) => {
-                let strategy = self.spec().update_strategy.as_mut().unwrap();
+            ModelEvent::Scale(replicas) => self.spec_mut().replicas = Some(*replicas),
+            ModelEvent::Update => self.update_revision += 1,
+            ModelEvent::Partition(partition) => {
+                let strategy = self.spec_mut().update_strategy.as_mut().unwrap();
                 strategy.rolling_update.as_mut().unwrap().partition = Some(*partition);
             }
         }
     }
 
-    fn available(&self) -> Vec<i32> {
+    fn available_ordinals(&self) -> Vec<i32> {
         let is_available = |pod: &Pod| pods::is_ready(pod) && !meta::is_deleting(&pod.metadata);
         self.pods.iter().filter(|(_, pod)| is_available(pod)).map(|(ordinal, _)| *ordinal).collect()
     }
 
     /// Checks what a plan on the newest state may do.
-    fn check(&mut self, steps: &[Step], max_unavailable: i32) {
-        let available = self.available();
-        let replicas = self.spec().replicas.unwrap();
-        let serving: Vec<i32> = steps
+    fn assert_steps_are_allowed(&mut self, steps: &[PlanStep], max_unavailable: i32) {
+        let available = self.available_ordinals();
+        let replicas = self.spec_mut().replicas.unwrap();
+        let deleted_while_available: Vec<i32> = steps
             .iter()
             .filter_map(|step| match step {
-                Step::Delete(pod) => ordinal_of("web", meta::name(&pod.metadata)),
+                PlanStep::DeletePod(pod) => ordinal_in_pod_name("web", meta::name(&pod.metadata)),
                 _ => None,
             })
             .filter(|ordinal| available.contains(ordinal) && *ordinal < replicas)
             .collect();
-        let rolling = self.spec().update_strategy.clone().unwrap().rolling_update.unwrap();
+        let rolling = self.spec_mut().update_strategy.clone().unwrap().rolling_update.unwrap();
         let partition = rolling.partition.unwrap();
-        assert!(serving.iter().all(|ordinal| *ordinal >= partition), "below the partition");
-        let left = (0..replicas)
-            .filter(|ordinal| available.contains(ordinal) && !serving.contains(ordinal))
+        assert!(
+            deleted_while_available.iter().all(|ordinal| *ordinal >= partition),
+            "below the partition"
+        );
+        let still_available = (0..replicas)
+            .filter(|ordinal| {
+                available.contains(ordinal) && !deleted_while_available.contains(ordinal)
+            })
             .count();
-        let unavailable = replicas - i32::try_from(left).unwrap();
-        assert!(serving.is_empty() || unavailable <= max_unavailable, "{unavailable} unavailable");
-        if self.spec().pod_management_policy.as_deref() == Some("OrderedReady") {
-            let creates = |step: &Step| matches!(step, Step::Create(..));
+        let unavailable = replicas - i32::try_from(still_available).unwrap();
+        assert!(
+            deleted_while_available.is_empty() || unavailable <= max_unavailable,
+            "{unavailable} unavailable"
+        );
+        if self.spec_mut().pod_management_policy.as_deref() == Some("OrderedReady") {
+            let creates = |step: &PlanStep| matches!(step, PlanStep::CreatePod(..));
             assert!(steps.len() <= 1 || !steps.iter().any(creates), "one at a time: {steps:?}");
-            if let [Step::Create(ordinal, _)] = steps {
+            if let [PlanStep::CreatePod(ordinal, _)] = steps {
                 assert!((0..*ordinal).all(|before| available.contains(&before)), "in order");
             }
         }
@@ -176,45 +191,45 @@ proptest! {
     fn a_set_keeps_its_promises_and_ends_as_specified(
         is_parallel in any::<bool>(),
         max_unavailable in 1..4,
-        events in prop::collection::vec(event(), 0..120),
+        events in prop::collection::vec(arbitrary_event(), 0..120),
     ) {
         let policy = if is_parallel { "Parallel" } else { "OrderedReady" };
-        let mut model = Model::new(policy, max_unavailable);
+        let mut model = ClusterModel::new(policy, max_unavailable);
         let mut past = vec![model.clone()];
         for event in &events {
-            model.happen(event);
-            if let Event::Pass { lag } = event {
+            model.apply_event(event);
+            if let ModelEvent::Pass { lag } = event {
                 // Another leader, or a broken watch: the server refuses what is outdated.
                 let observed = &past[past.len().saturating_sub(1 + lag)];
-                let steps = model.plan(observed);
+                let steps = model.plan_steps(observed);
                 if *lag == 0 {
-                    let steps = model.plan(&model);
-                    model.check(&steps, max_unavailable);
-                    model.apply(steps);
+                    let steps = model.plan_steps(&model);
+                    model.assert_steps_are_allowed(&steps, max_unavailable);
+                    model.apply_steps(steps);
                 } else {
-                    let creates = |step: &Step| matches!(step, Step::Create(..));
-                    model.apply(steps.into_iter().filter(creates).collect());
+                    let creates = |step: &PlanStep| matches!(step, PlanStep::CreatePod(..));
+                    model.apply_steps(steps.into_iter().filter(creates).collect());
                 }
             }
             past.push(model.clone());
         }
         // Now all pods work, and deletions end.
         for _ in 0..60 {
-            let steps = model.plan(&model);
-            model.check(&steps, max_unavailable);
-            model.apply(steps);
+            let steps = model.plan_steps(&model);
+            model.assert_steps_are_allowed(&steps, max_unavailable);
+            model.apply_steps(steps);
             for ordinal in 0..5 {
-                model.happen(&Event::Gone(ordinal));
-                model.happen(&Event::Ready(ordinal));
+                model.apply_event(&ModelEvent::Gone(ordinal));
+                model.apply_event(&ModelEvent::Ready(ordinal));
             }
         }
-        let replicas = model.spec().replicas.unwrap();
-        prop_assert_eq!(model.available(), (0..replicas).collect::<Vec<_>>());
+        let replicas = model.spec_mut().replicas.unwrap();
+        prop_assert_eq!(model.available_ordinals(), (0..replicas).collect::<Vec<_>>());
         prop_assert_eq!(model.pods.len(), usize::try_from(replicas).unwrap());
-        let partition = model.spec().update_strategy.clone().unwrap().rolling_update.unwrap();
-        let update = model.update.to_string();
+        let partition = model.spec_mut().update_strategy.clone().unwrap().rolling_update.unwrap();
+        let update = model.update_revision.to_string();
         for ordinal in partition.partition.unwrap()..replicas {
-            prop_assert_eq!(revision_of(&model.pods[&ordinal]), update.as_str());
+            prop_assert_eq!(pod_revision_name(&model.pods[&ordinal]), update.as_str());
         }
     }
 }
