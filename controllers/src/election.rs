@@ -1,11 +1,13 @@
-//! Leader election with other programs, through the Leases `kube-scheduler` and
-//! `kube-controller-manager` in `kube-system`.
+//! Leader election between Skiff and an external scheduler or controller manager. The election uses
+//! the Leases `kube-scheduler` and `kube-controller-manager` in `kube-system`.
 //!
-//! Raft chooses among the masters, so all of them hold a Lease under one name, and a failover
-//! writes nothing. Candidates wait for the duration that a Lease states. Skiff states the longest
-//! and never renews: while no master leads, nobody else could write either.
+//! Raft already chooses a leader among the masters. All masters therefore share one identity in the
+//! Lease, and a failover needs no write. Other candidates wait for the duration that the Lease
+//! specifies. Skiff specifies the longest possible duration and never renews the Lease. This is
+//! safe because no other candidate could write while the masters have no leader.
 //!
-//! Another program's Lease expires by this machine's clock, counted from its last change.
+//! If an external component holds a Lease, Skiff measures the expiry with this machine's clock,
+//! starting at the Lease's last change.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -28,22 +30,23 @@ const SKIFF_IDENTITY: &str = "skiff";
 /// Annotation of the Leases `kube-scheduler` and `kube-controller-manager`: the value of
 /// `--without` on the master that last wrote the Lease.
 const WITHOUT_ANNOTATION: &str = "skiff.dev/without";
-/// Duration of a Lease that states none: upstream's default.
+/// The duration of a Lease that specifies no duration. Kubernetes has the same default.
 const DEFAULT_LEASE_SECONDS: u32 = 15;
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The holder of a Lease.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Holder {
-    /// This cluster's leading master.
+    /// Skiff holds the Lease. The work runs on the master that is the Raft leader.
     Skiff,
-    /// Another program, by its identity.
+    /// An external scheduler or controller manager. The string is its identity in the Lease.
     Other(String),
-    /// The part is left out, and no program has taken the Lease.
+    /// Skiff's own component is disabled with `--without`, and no external component has taken the
+    /// Lease.
     Nobody,
 }
 
-/// Skiff's part in the election for one Lease.
+/// Takes part in the leader election for one Lease on behalf of Skiff.
 pub struct Election {
     api: Api<Lease>,
     name: &'static str,
@@ -52,22 +55,23 @@ pub struct Election {
 }
 
 impl Election {
-    /// The election of the scheduler.
+    /// Creates the election for the Lease `kube-scheduler`.
     pub fn scheduler(client: Client, without: &Without) -> Self {
         let api = Api::namespaced(client, "kube-system");
         let is_candidate = !without.scheduler();
         Self { api, name: "kube-scheduler", is_candidate, without: without.clone() }
     }
 
-    /// The election of the controller manager.
+    /// Creates the election for the Lease `kube-controller-manager`.
     pub fn manager(client: Client, without: &Without) -> Self {
         let name = "kube-controller-manager";
         let is_candidate = !without.manager();
         Self { name, is_candidate, ..Self::scheduler(client, without) }
     }
 
-    /// Runs `work` for each holder in turn, until cancelled. When the holder changes, the
-    /// work's token is cancelled, and the next work waits for its end.
+    /// Calls `work` with the current holder of the Lease, until `cancel` is cancelled. When the
+    /// holder changes, the token that `work` received is cancelled. After that call has finished,
+    /// `work` is called again with the new holder.
     pub async fn run<F: Future<Output = anyhow::Result<()>>>(
         self,
         cancel: &CancellationToken,
@@ -95,7 +99,8 @@ impl Election {
         }
     }
 
-    /// Follows the Lease, and reports each new holder.
+    /// Watches the Lease, takes or releases it when necessary, and sends each new holder to
+    /// `holder_tx`.
     async fn watch_and_campaign(&self, holder_tx: watch::Sender<Option<Holder>>) -> Infallible {
         let only_this_lease =
             watcher::Config::default().fields(&format!("metadata.name={}", self.name));
@@ -131,14 +136,16 @@ impl Election {
                 if is_conflict(&error) || is_already_exists(&error) {
                     continue;
                 }
-                // No other program holds it, so the cluster need not stand still.
+                // No other component holds the Lease. So the holder is reported despite the error,
+                // and the cluster keeps working.
                 warn!(lease = self.name, %error, "cannot write the Lease, will try again");
             }
             holder_tx.send_if_modified(|known| known.replace(holder.clone()) != Some(holder));
         }
     }
 
-    /// Takes or releases a Lease that no other program holds.
+    /// Takes the Lease if Skiff is a candidate, and releases it otherwise. Call this only if no
+    /// other component holds the Lease.
     async fn ensure_lease(&self, observed: &mut Lease) -> kube::Result<()> {
         let desired = self.plan_lease(observed, jiff::Timestamp::now());
         let params = PostParams::default();
@@ -173,12 +180,14 @@ impl Election {
     }
 }
 
-/// The identity and duration in another program's Lease.
+/// Returns the holder's identity and the Lease's duration, if a component other than Skiff holds
+/// the Lease.
 fn external_holder(lease: &Lease) -> Option<(&str, Duration)> {
     let spec = lease.spec.as_ref()?;
     let identity =
         spec.holder_identity.as_deref().filter(|name| !["", SKIFF_IDENTITY].contains(name))?;
-    // One who changes only the holder has stated no duration.
+    // `i32::MAX` is the duration that Skiff wrote. If it is still there, the new holder has changed
+    // only the identity, so the default duration applies.
     let seconds = spec.lease_duration_seconds.filter(|seconds| *seconds != i32::MAX);
     Some((
         identity,

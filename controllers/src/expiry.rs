@@ -1,11 +1,14 @@
-//! Expiry controllers: delete objects whose time is over.
+//! Expiry controllers, which delete objects that have expired.
 //!
-//! Each reads and deletes one kind: Events an hour old, bootstrap tokens past their
-//! `expiration`, and CertificateSigningRequests an hour after their answer or a day
-//! without one.
+//! Each controller reads and deletes one kind:
 //!
-//! One timer of the queue waits for the earliest. An Event that repeats after an hour
-//! becomes a new one.
+//! - Events expire one hour after their creation.
+//! - Bootstrap tokens expire at their `expiration`.
+//! - CertificateSigningRequests expire one hour after they were issued, denied or marked as failed.
+//!   A request that is still pending expires after one day.
+//!
+//! The work queue needs only one timer, which waits for the earliest expiry. If an Event repeats
+//! after an hour, a new Event is created.
 
 use std::fmt::Debug;
 use std::sync::Arc;
@@ -25,9 +28,11 @@ use crate::framework::queue::Queue;
 use crate::framework::runner::{Controller, Next};
 
 const EVENT_LIFETIME: Duration = Duration::from_secs(3600);
-/// Lifetime of a signing request after its answer.
+/// The time for which a CertificateSigningRequest is kept after it was issued, denied or marked as
+/// failed.
 const FINISHED_CSR_LIFETIME: Duration = Duration::from_secs(3600);
-/// Lifetime of a signing request without an answer.
+/// The time for which a CertificateSigningRequest is kept while it waits for approval or for its
+/// certificate.
 const PENDING_CSR_LIFETIME: Duration = Duration::from_secs(24 * 3600);
 
 /// A kind whose objects expire.
@@ -37,7 +42,7 @@ pub(crate) trait Expiring:
     /// The controller's name in logs.
     const CONTROLLER: &'static str;
 
-    /// Time at which the object is deleted; `None` keeps it.
+    /// Returns the time at which the object must be deleted, or `None` if it never expires.
     fn expires_at(&self) -> Option<Timestamp>;
 }
 
@@ -69,7 +74,7 @@ impl Expiring for CertificateSigningRequest {
         let expiry_by_conditions = conditions
             .filter_map(|condition| {
                 let lifetime = match condition.type_.as_str() {
-                    // Its signer has not answered yet.
+                    // The request is approved, but the signer has not issued the certificate yet.
                     "Approved" if !is_issued => PENDING_CSR_LIFETIME,
                     "Approved" | "Denied" | "Failed" => FINISHED_CSR_LIFETIME,
                     _ => return None,
@@ -93,10 +98,11 @@ pub(crate) struct ExpiryController<K> {
 }
 
 impl<K: Expiring> ExpiryController<K> {
-    /// The controller and the queue that the cache feeds.
+    /// Creates the controller and its work queue, and subscribes the queue to the cache `objects`.
     pub(crate) fn new(context: &Context, objects: &Cache<K>) -> (Arc<Self>, Queue<Key>) {
         let queue = Queue::new();
-        // Not `queue.watches`: the key is due only when the object expires.
+        // `queue.watches` would start a pass after every change. Here a pass is needed only when
+        // the object expires.
         let tx = queue.clone();
         objects.subscribe(move |_, new| {
             let Some(object) = new else { return };

@@ -1,8 +1,9 @@
-//! Kubernetes' controllers: each keeps one kind of object true to its spec.
+//! Kubernetes' controllers. Each controller makes the cluster match the `spec` of one kind of
+//! object.
 //!
-//! A controller compares what objects ask for (`desired`) with what exists
-//! (`observed`) and writes the difference. Nothing polls: a pass runs because
-//! something changed, or because the time for which it asked has come.
+//! A controller compares the state that objects request (`desired`) with the state that exists
+//! (`observed`), and writes the changes that remove the difference. No controller polls. A pass
+//! runs because an object changed, or because a timer that an earlier pass set has expired.
 //!
 //! Begin reading with `workloads::replicaset`. `framework` has the caches, the work queue
 //! and the loop around passes.
@@ -12,15 +13,17 @@
 //! 1. Write one file or directory with a pure `plan_*` function and a type that
 //!    implements `framework::runner::Controller`. Its `pass` reads the caches, plans and
 //!    applies the plan.
-//! 2. In its `new`, name what queues a pass, for example
+//! 2. In the type's `new`, declare which changes queue a pass, for example
 //!    `queue.reconciles(&caches.jobs)` and `queue.owns::<Job>(&caches.pods)`.
-//! 3. Add it to the list in `supervisor::controllers`, and its name to `without`.
+//! 3. Add the controller to the list in `supervisor::all_controllers`, and add its name to the
+//!    module `without`.
 //!
 //! A kind that no other controller reads also needs a line in `caches!` in
 //! `context`. The permissions of all controllers are in
 //! `apiserver/src/authz/bootstrap/controllers.rs`.
 
-// Delays come from objects: `skiff_clock::after` and `skiff_clock::later` add them to a time.
+// Many delays come from API objects and can be huge, so plain arithmetic could overflow. Add such a
+// delay to a time with `skiff_clock::after` or `skiff_clock::later`.
 #![cfg_attr(not(test), warn(clippy::arithmetic_side_effects))]
 
 mod workloads;
@@ -64,11 +67,11 @@ pub struct Config {
     pub cluster_cidr: Cidrs,
     /// Prefix length of each node's IPv4 pod CIDR. Default 24.
     pub node_cidr_mask: u8,
-    /// The cluster's CA in PEM, published in every namespace as the ConfigMap
-    /// `kube-root-ca.crt`. Empty (the default) publishes nothing.
+    /// The cluster's CA certificate in PEM format. It is published in every namespace as the
+    /// ConfigMap `kube-root-ca.crt`. If it is empty (the default), nothing is published.
     pub ca_pem: String,
-    /// Number of ended pods to keep for their logs; beyond it the oldest are
-    /// deleted. Default 12,500.
+    /// The number of terminated pods that are kept so that their logs can be read. If there are
+    /// more, the oldest are deleted. Default 12,500.
     pub terminated_pods_kept: usize,
     /// Time without a heartbeat after which a node counts as unreachable.
     /// Default 40 s.

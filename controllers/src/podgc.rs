@@ -1,16 +1,17 @@
-//! Pod garbage collector: deletes pods that no other component will.
+//! Pod garbage collector, which deletes the pods that no other component would delete.
 //!
-//! Reads pods and Nodes. Deletes without a grace period:
+//! It reads pods and Nodes. It deletes these pods without a grace period:
 //!
-//! - pods of nodes that do not exist,
-//! - pods being deleted that never got a node,
-//! - pods being deleted on an unready node with the taint `out-of-service`,
-//! - the oldest ended pods beyond a number.
+//! - pods on a node that does not exist,
+//! - terminating pods that were never scheduled,
+//! - terminating pods on a node that is not ready and has the taint `out-of-service`,
+//! - the oldest terminated pods, if there are more than the configured limit.
 //!
-//! Pods that have not ended are marked as failed first.
+//! If a pod has not terminated yet, its phase is first set to `Failed`.
 //!
-//! The agent of a deleted Node may register again and keep its pods. So pods are deleted
-//! only after their node has been missing for a while, and the server confirms that.
+//! After a Node was deleted, its agent may register again and keep its pods. Pods are therefore
+//! deleted only after their Node has been missing for a while, and only if the API server confirms
+//! that the Node does not exist.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -33,14 +34,15 @@ use crate::framework::runner::{Controller, Next};
 /// Taint with which an administrator marks a node that will not come back.
 pub(crate) const OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service";
 
-/// Time for which a pod waits for its missing node, as upstream.
+/// The time to wait before the pods of a missing Node are deleted. Kubernetes uses the same value.
 const MISSING_NODE_TIMEOUT: Duration = Duration::from_secs(40);
 
-/// Subject of a pass.
+/// The work that one pass of the pod garbage collector does.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) enum PodGcTask {
+    /// Check whether this pod must be deleted.
     Pod(Key),
-    /// The number of ended pods.
+    /// Check whether there are too many terminated pods.
     TerminatedPods,
 }
 
@@ -50,7 +52,7 @@ pub(crate) struct PodCollector {
 }
 
 impl PodCollector {
-    /// The controller and the queue that the caches feed.
+    /// Creates the controller and its work queue, and subscribes the queue to the caches.
     pub(crate) fn new(context: &Context) -> (Arc<Self>, Queue<PodGcTask>) {
         let queue = Queue::new();
         let caches = &context.caches;
@@ -71,7 +73,8 @@ impl PodCollector {
         });
         let pods = caches.pods.clone();
         queue.watches(&caches.nodes, move |old, new| {
-            // The return of a node ends the countdowns of its pods.
+            // A new Node also matters. If a missing Node returns, the countdowns that would delete
+            // its pods must stop.
             let matters = old.is_none() || new.is_none_or(|node| is_out_of_service(node));
             let Some(node) = new.or(old).filter(|_| matters) else { return Vec::new() };
             let pods = pods.by_index_term(&pods::node_term(meta::name(&node.metadata)));
@@ -80,7 +83,7 @@ impl PodCollector {
         (Arc::new(Self { context: context.clone(), countdowns: Countdowns::new() }), queue)
     }
 
-    /// Deletes a pod if no other component will.
+    /// Deletes the pod `key` if no other component would ever delete it.
     async fn collect_pod(&self, key: &Key) -> Result<Next, Error> {
         if let Some(pod) = self.context.caches.pods.get(key) {
             let name = pods::node_name(&pod);
@@ -102,7 +105,7 @@ impl PodCollector {
         Ok(Next::OnChange)
     }
 
-    /// Whether the node does not exist, according to the server.
+    /// Asks the API server, not the cache, and returns true if the Node does not exist.
     async fn node_is_gone(&self, node: &str) -> Result<bool, Error> {
         let api = self.context.api::<Node>();
         let live = api.into_untyped().get_metadata(node).await;
@@ -113,7 +116,8 @@ impl PodCollector {
     async fn force_delete_pod(&self, pod: &Pod, why: DeletionReason) -> Result<(), Error> {
         let key = Key::of(&pod.metadata);
         let api = self.context.api_in::<Pod>(&key.namespace);
-        // No agent will report that it failed, and its job waits for that.
+        // No agent will report that the pod has failed, but the pod's Job waits for that status. So
+        // set the phase here.
         if !pods::is_terminal(pod) {
             let condition = json!({
                 "type": "DisruptionTarget",
@@ -155,7 +159,7 @@ impl Controller for PodCollector {
                     self.context.caches.pods.by_index_term(pods::TERMINAL_PODS_TERM),
                     self.context.config.terminated_pods_kept,
                 );
-                // A refused deletion must not hold up the others.
+                // If one deletion fails, the other pods must still be deleted.
                 let mut outcome = Ok(Next::OnChange);
                 for pod in surplus {
                     outcome =
@@ -180,7 +184,8 @@ fn is_out_of_service(node: &Node) -> bool {
     !is_ready(node) && taints(node).iter().any(|taint| taint.key == OUT_OF_SERVICE)
 }
 
-/// The reason to delete the pod, if no other component will.
+/// Returns the reason why the pod garbage collector must delete the pod, or `None` if it must leave
+/// the pod alone.
 fn plan_pod_deletion(pod: &Pod, node: Option<&Node>, node_gone: bool) -> Option<DeletionReason> {
     let deleting = meta::is_deleting(&pod.metadata);
     if node_gone {
@@ -192,8 +197,9 @@ fn plan_pod_deletion(pod: &Pod, node: Option<&Node>, node_gone: bool) -> Option<
     (deleting && node.is_some_and(is_out_of_service)).then_some(DeletionReason::OutOfService)
 }
 
-/// The ended pods beyond `limit`: first those that their node has evicted or rejected, so that
-/// a failing workload does not push out the logs of others, then the oldest.
+/// Returns the terminated pods that must be deleted so that only `limit` of them remain. Pods that
+/// their node has evicted or rejected are chosen first, so that a failing workload does not cause
+/// the loss of other pods' logs. After them, the oldest pods are chosen.
 fn plan_surplus_terminated_pods(pods: Vec<Arc<Pod>>, limit: usize) -> Vec<Arc<Pod>> {
     let mut terminated: Vec<Arc<Pod>> = pods
         .into_iter()

@@ -46,28 +46,33 @@ use crate::workloads::job::Jobs;
 use crate::workloads::replicaset::ReplicaSetController;
 use crate::workloads::statefulset::StatefulSets;
 
-/// Selects the controllers that run.
+/// The options that select which controllers run.
 #[derive(Clone, Default)]
 #[non_exhaustive]
 pub struct Options {
-    /// Signs the tokens of token Secrets. Without it they stay as they are.
+    /// The function that signs the tokens for ServiceAccount token Secrets. If it is `None`, these
+    /// Secrets are not changed.
     pub issue: Option<IssueToken>,
-    /// Serves DNS to kubelets' pods. Without it the Service `kube-dns` gets no endpoint.
+    /// The DNS server for the pods that run on nodes with Kubernetes' kubelet. If it is `None`, the
+    /// Service `kube-dns` gets no endpoint.
     pub dns: Option<MasterDns>,
-    /// The controllers to leave out.
+    /// The controllers that are disabled with `--without`.
     pub without: Without,
-    /// Lets the waits for lost nodes continue after a change of the leader.
+    /// The time for which this master has already observed each object. With this information, the
+    /// timeouts for lost nodes continue after a leader change.
     pub watched: Watched,
-    /// A client that bypasses webhooks, whose pods may wait for the release of a restored volume.
+    /// A client whose requests bypass admission webhooks. It is used to release restored volumes,
+    /// because a webhook's pod may itself be waiting for such a volume.
     pub unreviewed: Option<Client>,
 }
 
-/// Like [`run_with_tokens`], for a caller that cannot sign tokens: token Secrets stay as they are.
+/// Like [`run_with_tokens`], but for a caller that cannot sign tokens. ServiceAccount token Secrets
+/// are not changed.
 pub async fn run(client: Client, config: Config, cancel: CancellationToken) -> anyhow::Result<()> {
     run_with_tokens(client, config, None, cancel).await
 }
 
-/// Like [`run_with`], with no option but [`Options::issue`].
+/// Like [`run_with`], but with the default for every option except [`Options::issue`].
 pub async fn run_with_tokens(
     client: Client,
     config: Config,
@@ -77,12 +82,12 @@ pub async fn run_with_tokens(
     run_with(client, config, Options { issue, ..Options::default() }, cancel).await
 }
 
-/// Runs the controllers until cancelled. Run it beside the store's leader and cancel
-/// it when the leader moves. Two sets of controllers would break nothing, since every
-/// write is conditional, but they would do the work twice.
+/// Runs the controllers until `cancel` is cancelled. Call this function on the master that leads
+/// the store, and cancel it when another master becomes the leader. Two sets of controllers would
+/// break nothing, because every write is conditional, but they would do the work twice.
 ///
-/// A controller that ends without being cancelled stops all of them with an error. A pass
-/// that panics is retried. After any other panic, all start again with new caches.
+/// If a controller exits without being cancelled, all controllers stop and an error is returned. A
+/// pass that panics is retried. After any other panic, all controllers start again with new caches.
 pub async fn run_with(
     client: Client,
     config: Config,
@@ -104,7 +109,8 @@ pub async fn run_with(
         {
             return result;
         }
-        // A change of the leader waits for this function.
+        // A leader change waits until this function returns, so cancellation must interrupt the
+        // back-off.
         if cancel.run_until_cancelled(tokio::time::sleep(backoff.failed())).await.is_none() {
             return Ok(());
         }
@@ -117,8 +123,8 @@ async fn start_and_supervise(
     options: Options,
     cancel: &CancellationToken,
 ) -> anyhow::Result<()> {
-    // The child token stops every task when one fails; the caller's token stops them
-    // too.
+    // When one task fails, cancelling this child token stops all other tasks. Cancelling the
+    // caller's token also stops them.
     let cancel = cancel.child_token();
     let recording =
         RecorderOptions { warns: true, is_rate_limited: true, ..RecorderOptions::default() };
@@ -128,8 +134,8 @@ async fn start_and_supervise(
     let watched = options.watched.clone();
     let context = Context { client, caches, events: recorder, config, watched };
 
-    // Triggers are set before the caches start, so no change is missed. Passes start
-    // after the caches are filled, so none acts on a part of the state.
+    // The controllers subscribe to the caches before the caches start, so that no change is missed.
+    // Passes start only after the caches are filled, so that no pass acts on incomplete state.
     let controllers = all_controllers(&context, options, &cancel);
     let mut tasks = JoinSet::new();
     let sending = cancel.clone().run_until_cancelled_owned(write_events);
@@ -139,7 +145,8 @@ async fn start_and_supervise(
     context.caches.start(&context.client, &mut tasks, &cancel);
     tokio::select! {
         () = cancel.cancelled() => {}
-        // A cache that panics in its first list is never filled.
+        // A cache that panics during its first list request is never filled. Pass the panic on
+        // instead of waiting forever.
         Some(Err(err)) = tasks.join_next() => std::panic::resume_unwind(err.try_into_panic()?),
         () = context.caches.synced() => {
             info!(controllers = controllers.len(), "caches are filled, controllers start");
@@ -157,15 +164,16 @@ struct ControllerTask {
     work: BoxFuture<'static, anyhow::Result<()>>,
 }
 
-/// Makes the [`Start`] of each controller.
+/// Builds the [`ControllerTask`] of each controller.
 struct TaskBuilder<'a> {
     without: &'a Without,
     cancel: &'a CancellationToken,
 }
 
 impl TaskBuilder<'_> {
-    /// A controller that is left out gets no passes. It exists all the same, since others
-    /// share its queue or its watches.
+    /// Returns the task that runs the controller's passes. If the controller is disabled, the task
+    /// only empties the work queue. A disabled controller is still created, because other
+    /// controllers share its queue or its watches.
     fn task_for<C: Controller>(
         &self,
         (controller, queue): (Arc<C>, Queue<C::Key>),
@@ -187,7 +195,8 @@ fn named_task(
     ControllerTask { name, work: Box::pin(work) }
 }
 
-/// All controllers, with their triggers set. A new one is one line here.
+/// Creates all controllers, subscribes them to the caches, and returns their tasks. To add a
+/// controller, add one line here.
 fn all_controllers(
     context: &Context,
     options: Options,
@@ -200,7 +209,8 @@ fn all_controllers(
     let quotas = ResourceQuotaController::new(context);
     let recount = quotas.0.deletion_callback(&quotas.1);
     let namespaces = NamespaceController::new(context);
-    // Only the garbage collector sees the deletions of every kind.
+    // Only the garbage collector sees the deletions of every kind. It reports them to the quota and
+    // namespace controllers through the callback `deleted`.
     let queue = namespaces.1.clone();
     let namespace_cache = caches.namespaces.clone();
     let deleted: resource_quota::DeletionCallback = Arc::new(move |group, plural, namespace| {
@@ -257,17 +267,19 @@ fn all_controllers(
     controllers.push(builder.task_for(gateways));
     controllers.push(named_task("watches of routes", watches));
     controllers.extend(dns.map(|dns| builder.task_for(KubeletDnsController::new(context, dns))));
-    // Another program may bind volumes, but only Skiff provisions those of its classes.
+    // The volume binder always runs. An external controller may take over the binding, but only
+    // Skiff can provision the volumes of Skiff's StorageClasses.
     let (binder, queue) = VolumeBinder::new(context, !without.controller(VolumeBinder::NAME));
     controllers.push(named_task(VolumeBinder::NAME, runner::run(binder, queue, cancel.clone())));
-    // The garbage collector starts in its own way: it first watches the other kinds.
+    // The garbage collector has its own start function, because it must first watch all other
+    // kinds.
     let collector = Arc::new(GarbageCollector::new(context, deleted));
     let collects = !without.controller(GarbageCollector::NAME);
     controllers.push(named_task("garbage collector", collector.run(collects, cancel.clone())));
     controllers
 }
 
-/// Waits until cancelled or until a task ends on its own, then stops all.
+/// Waits until `cancel` is cancelled or a task exits by itself, and then stops all tasks.
 async fn supervise(
     mut tasks: JoinSet<anyhow::Result<()>>,
     cancel: CancellationToken,
@@ -275,17 +287,18 @@ async fn supervise(
     let result = tokio::select! {
         () = cancel.cancelled() => Ok(()),
         Some(task_result) = tasks.join_next() => match task_result {
-            // The cancellation and the end of a task may arrive in either order.
+            // A task may exit because of the cancellation before this `select!` sees the
+            // cancellation. That is not an error.
             Ok(Ok(())) if cancel.is_cancelled() => Ok(()),
             Ok(Ok(())) => Err(anyhow::anyhow!("a controller task ended unexpectedly")),
             Ok(Err(err)) => Err(err.context("a controller failed")),
-            // Dropping `tasks` ends the others.
+            // The panic drops `tasks`, which aborts the other tasks.
             Err(err) if err.is_panic() => std::panic::resume_unwind(err.into_panic()),
             Err(err) => Err(anyhow::Error::new(err).context("a controller was aborted")),
         },
     };
     cancel.cancel();
-    // Every task watches the token, so this is a matter of milliseconds.
+    // Every task watches the cancellation token, so this wait takes only milliseconds.
     while tasks.join_next().await.is_some() {}
     result
 }

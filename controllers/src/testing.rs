@@ -1,4 +1,5 @@
-//! Objects for the table tests, and a fake server with scripted answers.
+//! Helpers for the controllers' tests: sample objects, and a fake API server with scripted
+//! responses.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -20,11 +21,12 @@ use crate::framework::events::Recorder;
 use crate::framework::meta;
 use crate::framework::runner::{Controller, Next};
 
-/// The requests to a fake server: method with path, and body.
+/// The requests that a fake API server has received. Each entry has the method and path as one
+/// string, and the body.
 pub(crate) type ReceivedRequests = Arc<Mutex<Vec<(String, Value)>>>;
 
-/// A fake server that answers with these codes in turn, then always with the last
-/// one. The answer to a successful write is the object in its body.
+/// Creates a fake API server that responds with the status `codes` in order, and then repeats the
+/// last code. The response to a successful write is the object from the request's body.
 pub(crate) fn fake_server<const N: usize>(codes: [u16; N]) -> (Client, ReceivedRequests) {
     let requests = ReceivedRequests::default();
     let count = Arc::new(Mutex::new(0));
@@ -55,14 +57,15 @@ pub(crate) fn fake_server<const N: usize>(codes: [u16; N]) -> (Client, ReceivedR
     (Client::new(service, "default"), requests)
 }
 
-/// Empty caches around a client.
+/// Creates a controller context with `client`, empty caches and the default configuration.
 pub(crate) fn context(client: Client) -> Context {
     let caches = Arc::new(Caches::new());
     let config = Arc::new(Config::default());
     Context { client, caches, events: Recorder::silent(), config, watched: Default::default() }
 }
 
-/// Runs passes on a paused clock until none asks for another. Returns the seconds that took.
+/// Runs passes for `key` on a paused clock, until a pass requests no further pass. Returns the
+/// number of simulated seconds that have elapsed.
 pub(crate) async fn run_passes_until_idle<C: Controller>(controller: &C, key: &C::Key) -> u64 {
     let begun = tokio::time::Instant::now();
     while let Next::After(wait) = controller.pass(key).await.unwrap() {
@@ -71,12 +74,12 @@ pub(crate) async fn run_passes_until_idle<C: Controller>(controller: &C, key: &C
     begun.elapsed().as_secs()
 }
 
-/// The time `second` seconds after 1970.
+/// Returns the time that is `second` seconds after the Unix epoch.
 pub(crate) fn at(second: i64) -> Timestamp {
     Timestamp::from_second(second).unwrap()
 }
 
-/// The node of [`ready_pod`].
+/// Returns the Node `node-1`, on which [`ready_pod`] runs, with the given taints.
 pub(crate) fn node(taints: Vec<Taint>) -> Node {
     Node {
         metadata: ObjectMeta { namespace: None, ..meta("node-1") },
@@ -85,7 +88,7 @@ pub(crate) fn node(taints: Vec<Taint>) -> Node {
     }
 }
 
-/// Metadata in namespace `default`; the uid is derived from the name.
+/// Returns metadata for an object in the namespace `default`. The uid is `uid-NAME`.
 pub(crate) fn meta(name: &str) -> ObjectMeta {
     ObjectMeta {
         name: Some(name.into()),
@@ -101,7 +104,7 @@ pub(crate) fn labels(pairs: &[(&str, &str)]) -> Option<std::collections::BTreeMa
     Some(pairs.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect())
 }
 
-/// A controlling reference to an object of that uid.
+/// Returns owner references that make the object with this `kind` and `uid` the controller.
 pub(crate) fn controlled_by(kind: &str, uid: &str) -> Vec<OwnerReference> {
     vec![OwnerReference {
         api_version: "apps/v1".into(),
@@ -154,7 +157,8 @@ pub(crate) fn template(image: &str) -> PodTemplateSpec {
     }
 }
 
-/// An object or a part of one, from its JSON.
+/// Converts JSON into a typed object, or into a part of an object. Panics if the JSON does not fit
+/// the type.
 #[track_caller]
 pub(crate) fn typed<T: serde::de::DeserializeOwned>(value: serde_json::Value) -> T {
     serde_json::from_value(value).unwrap()

@@ -1,14 +1,16 @@
-//! Token controller: fills Secrets of type `kubernetes.io/service-account-token`, and deletes
-//! them with their ServiceAccount.
+//! Token controller, which fills Secrets of the type `kubernetes.io/service-account-token`, and
+//! deletes them when their ServiceAccount is deleted.
 //!
-//! Reads ServiceAccounts and the Secrets of this type. Writes these Secrets, and removes a
-//! deleted one from its account's `secrets`. The API server has the key, and checks the tokens.
+//! The controller reads ServiceAccounts and the Secrets of this type, and writes these Secrets.
+//! When such a Secret is deleted, the controller removes it from the list `secrets` of its
+//! ServiceAccount. The API server has the signing key, and checks the tokens.
 //!
-//! Before each write the account is read from the server: the cache may still show its
-//! predecessor, or nothing.
+//! Before each write, the ServiceAccount is read from the API server. The cache may still lack the
+//! account, or may show an earlier account of the same name.
 //!
-//! A Secret is deleted only if the server lacks its account, or that has another uid. The Secret
-//! must be unchanged, and must have the cluster's CA or have been created under this leader.
+//! A Secret is deleted only if the API server does not have its ServiceAccount, or if that account
+//! has another uid. In addition, the Secret must be unchanged, and it must either contain the
+//! cluster's CA or have been created while this master was the leader.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -26,28 +28,34 @@ use crate::framework::meta::{self, Key};
 use crate::framework::queue::Queue;
 use crate::framework::runner::{Controller, Next};
 
-/// Signs a token of an account for the Secret of this name.
+/// A function that signs a token for a ServiceAccount. Its second argument is the name of the
+/// Secret that will contain the token.
 pub type IssueToken = Arc<dyn Fn(&ServiceAccount, &str) -> anyhow::Result<String> + Send + Sync>;
 
 const COMPONENT: &str = "serviceaccount-token-controller";
-/// Annotation that ties a Secret to one of the accounts that have had a name.
+/// The annotation of a Secret that contains the uid of its ServiceAccount. The uid distinguishes
+/// the account from earlier accounts of the same name.
 const ACCOUNT_UID: &str = "kubernetes.io/service-account.uid";
-/// Time for which a new Secret waits for its account, which may come later in one manifest.
+/// The time for which a new Secret waits for its ServiceAccount. A manifest may list the Secret
+/// before the account.
 const ACCOUNT_TIMEOUT: Duration = Duration::from_secs(3);
 
 pub(crate) struct TokenSecrets {
     context: Context,
     issue: IssueToken,
-    /// Monotonic, because the clock may not have been set then.
+    /// The time at which this controller started. It comes from the monotonic clock, because the
+    /// wall clock may not have been set yet at that time.
     started: Instant,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) struct TokenSecretKey {
     secret: Key,
-    /// Known even after the Secret's deletion.
+    /// The Secret's ServiceAccount. It is part of the key, so that it is still known after the
+    /// Secret was deleted.
     account: Key,
-    /// Empty if the Secret fits any account of that name.
+    /// The uid of the Secret's ServiceAccount. It is empty if the Secret accepts any account of
+    /// that name.
     account_uid: String,
 }
 
@@ -62,7 +70,8 @@ impl TokenSecretKey {
         }
     }
 
-    /// Whether the Secret belongs to this account, and not to a predecessor.
+    /// Returns true if the Secret belongs to `account`, and not to an earlier ServiceAccount of the
+    /// same name.
     fn belongs_to(&self, account: &ServiceAccount) -> bool {
         self.account_uid.is_empty() || self.account_uid == meta::uid(&account.metadata)
     }
@@ -74,11 +83,13 @@ enum TokenSecretPlan<'a> {
     Fill(&'a ServiceAccount),
     Wait(Duration),
     Delete,
-    /// Leave it, and tell why it gets no token.
+    /// Leave the Secret unchanged, and record a warning Event with this explanation of why it gets
+    /// no token.
     Warn(&'static str),
 }
 
-/// Compares a Secret with the account of the name that it gives.
+/// Decides what to do with a token Secret. `account` is the ServiceAccount with the name that the
+/// Secret specifies, if that account exists.
 fn plan_token_secret<'a>(
     secret: &Secret,
     account: Option<&'a ServiceAccount>,
@@ -101,7 +112,9 @@ fn plan_token_secret<'a>(
             TokenSecretPlan::Warn("the Secret is immutable; create it again without `immutable`")
         }
         Some(account) => TokenSecretPlan::Fill(account),
-        // Versions without this controller have stored such Secrets with their users' own data.
+        // Skiff versions without this controller accepted such Secrets, and users may have stored
+        // their own data in them. So keep a Secret that lacks the cluster's CA, unless it was
+        // created after this controller started.
         None if !has_ca
             && !(started..=skiff_clock::later(now, ACCOUNT_TIMEOUT)).contains(&created) =>
         {
@@ -114,7 +127,7 @@ fn plan_token_secret<'a>(
     }
 }
 
-/// An empty value counts as missing.
+/// Returns the Secret's value for `key`, or `None` if the value is missing or empty.
 fn non_empty_value<'a>(secret: &'a Secret, key: &str) -> Option<&'a [u8]> {
     Some(secret.data.as_ref()?.get(key)?.0.as_slice()).filter(|value| !value.is_empty())
 }
@@ -163,7 +176,7 @@ impl Controller for TokenSecrets {
 }
 
 impl TokenSecrets {
-    /// The controller and the queue that the caches feed.
+    /// Creates the controller and its work queue, and subscribes the queue to the caches.
     pub(crate) fn new(context: &Context, issue: IssueToken) -> (Arc<Self>, Queue<TokenSecretKey>) {
         let queue = Queue::new();
         let caches = &context.caches;
@@ -182,7 +195,8 @@ impl TokenSecrets {
         (Arc::new(Self { context: context.clone(), issue, started: Instant::now() }), queue)
     }
 
-    /// The Secret with the values that it lacks, and with the cluster's CA.
+    /// Returns a copy of the Secret in which the missing token and namespace are filled in, and
+    /// which contains the cluster's CA.
     fn filled_secret(&self, secret: &Secret, account: &ServiceAccount) -> Result<Secret, Error> {
         let mut desired = secret.clone();
         let data = desired.data.get_or_insert_default();
@@ -203,7 +217,8 @@ impl TokenSecrets {
     }
 
     async fn fetch_account(&self, key: &Key) -> Result<Option<ServiceAccount>, Error> {
-        // The annotation may hold any text, and the client does not escape it.
+        // The account's name comes from an annotation that may contain any text, and the client
+        // does not escape names in URLs. So check the name first.
         let is_valid_name = key.name.starts_with(|c: char| c.is_ascii_alphanumeric())
             && key.name.len() <= meta::LONGEST_NAME
             && key.name.chars().all(|c| c.is_ascii_alphanumeric() || "-.".contains(c));
@@ -214,7 +229,7 @@ impl TokenSecrets {
         ignore_missing_object(&key.name, response).doing(|| format!("get service account {key}"))
     }
 
-    /// Removes a deleted Secret from the `secrets` of its account.
+    /// Removes a deleted Secret from the list `secrets` of its ServiceAccount.
     async fn remove_secret_from_account(&self, task: &TokenSecretKey) -> Result<(), Error> {
         let TokenSecretKey { secret, account: key, .. } = task;
         let account = self.fetch_account(key).await?.filter(|account| task.belongs_to(account));

@@ -1,4 +1,5 @@
-//! Parts of the control plane that `--without` leaves out, and their names.
+//! The flag `--without`, which disables parts of the control plane. This file lists the names of
+//! these parts and parses the flag's value.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -8,11 +9,12 @@ const SCHEDULER: &str = "scheduler";
 const CONTROLLERS: &str = "controllers";
 const NONE: &str = "none";
 
-/// A controller's name, as kube-controller-manager has it without `-controller`, and its
-/// aliases: each `Controller::NAME` that does its work, and upstream's older name.
+/// A controller's name and its aliases. The name is the one that kube-controller-manager uses,
+/// without the suffix `-controller`. The aliases are the `Controller::NAME` of each Skiff
+/// controller that does this work, and the older name in Kubernetes.
 type NameAndAliases = (&'static str, &'static [&'static str]);
 
-/// The controllers that kube-controller-manager runs without further flags.
+/// The controllers that kube-controller-manager runs by default.
 const DEFAULT_MANAGER_CONTROLLERS: &[NameAndAliases] = &[
     ("certificatesigningrequest-cleaner", &["signing-request-expiry", "csrcleaner"]),
     ("cronjob", &[]),
@@ -41,7 +43,8 @@ const DEFAULT_MANAGER_CONTROLLERS: &[NameAndAliases] = &[
     ("taint-eviction", &[]),
 ];
 
-/// The controllers that it lacks, or runs only on request. They are left out only by name.
+/// The controllers that kube-controller-manager does not have, or does not run by default.
+/// `--without controllers` does not disable them, so each must be listed by name.
 const OTHER_CONTROLLERS: &[NameAndAliases] = &[
     ("event-expiry", &[]),
     ("gateway", &[]),
@@ -58,28 +61,30 @@ const OTHER_CONTROLLERS: &[NameAndAliases] = &[
     ("volume-recorder", &[]),
 ];
 
-/// A set of parts, written as `scheduler,replicaset`, `controllers` or `none`.
+/// The set of control plane parts that `--without` disables. Examples of its text form are
+/// `scheduler,replicaset`, `controllers` and `none`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Without(BTreeSet<&'static str>);
 
 impl Without {
-    /// Whether the scheduler is left out.
+    /// Returns true if the scheduler is disabled.
     pub fn scheduler(&self) -> bool {
         self.0.contains(SCHEDULER)
     }
 
-    /// Whether all that kube-controller-manager does is left out.
+    /// Returns true if all controllers that kube-controller-manager runs by default are disabled.
     pub fn manager(&self) -> bool {
         self.0.contains(CONTROLLERS)
     }
 
-    /// Whether the controller with this name or alias is left out.
+    /// Returns true if the controller with this name or alias is disabled.
     pub fn controller(&self, name: &str) -> bool {
         (self.manager() && find_controller_name(DEFAULT_MANAGER_CONTROLLERS, name).is_some())
             || canonical_controller_name(name).is_some_and(|name| self.0.contains(name))
     }
 
-    /// These parts, and all that kube-controller-manager does.
+    /// Returns a copy of this set that also disables all controllers that kube-controller-manager
+    /// runs by default.
     pub fn and_manager(&self) -> Self {
         [self.clone(), Self([CONTROLLERS].into())].into_iter().collect()
     }
@@ -122,9 +127,11 @@ pub(crate) fn canonical_controller_name(alias: &str) -> Option<&'static str> {
         .or_else(|| find_controller_name(OTHER_CONTROLLERS, alias))
 }
 
-/// Case and inner dashes do not count: upstream has both `nodeipam` and `node-ipam-controller`.
+/// Returns the name of the controller in `table` that has the name or alias `given`. Case and inner
+/// dashes are ignored, because Kubernetes accepts both `nodeipam` and `node-ipam-controller`.
 fn find_controller_name(table: &[NameAndAliases], given: &str) -> Option<&'static str> {
-    // In upstream's `--controllers`, a leading dash negates.
+    // In the flag `--controllers` of kube-controller-manager, a leading dash negates a name. Reject
+    // such a name instead of ignoring the dash.
     if given.starts_with('-') {
         return None;
     }

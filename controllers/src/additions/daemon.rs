@@ -1,7 +1,9 @@
-//! Runs the `skiff` program as a DaemonSet while something uses it: the gateway and the mesh.
+//! Runs the `skiff` binary as a DaemonSet for as long as it is needed. The gateway and the mesh are
+//! deployed in this way.
 //!
-//! Administrators bar nodes in the pod template. Their changes to its [`PLACEMENT`] are kept in
-//! an annotation of the namespace, which outlives the DaemonSet and its account.
+//! Administrators can edit the pod template to keep the pods off some nodes. Their changes to the
+//! [`PLACEMENT_FIELDS`] are saved in an annotation of the namespace, because the namespace outlives
+//! the DaemonSet and its ServiceAccount.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -24,25 +26,31 @@ use crate::framework::meta::{self, Key};
 use crate::framework::queue::Queue;
 use crate::framework::runner::Next;
 
-/// Time that the pods stay after their last use: they remove their entries from
-/// statuses, and an object that is deleted and created again finds them running.
+/// The time for which the pods keep running after they were last needed. During this time, the pods
+/// remove their entries from the statuses of objects. If an object is deleted and created again at
+/// once, the pods do not have to restart.
 const UNUSED_DELETION_DELAY: Duration = Duration::from_secs(5);
 
-/// Annotation of the pod template with the releases in the cluster. A pod runs the program
-/// of its node's agent, so the pods are replaced when the last node has been upgraded.
+/// The annotation of the pod template that lists the Skiff versions of all nodes. Each pod runs the
+/// binary of its node's agent. This annotation causes the pods to be replaced when the last node
+/// has been upgraded.
 const VERSIONS_ANNOTATION: &str = "skiff.dev/versions";
 
-/// Annotation of the pod template with the uid of the ServiceAccount. Tokens end with their
-/// account, and agents renew them only after most of an hour, so a new account needs new pods.
+/// The annotation of the pod template that contains the uid of the ServiceAccount. Tokens become
+/// invalid when their account is deleted, and agents renew tokens only after almost an hour. A new
+/// account therefore needs new pods.
 const ACCOUNT_UID_ANNOTATION: &str = "skiff.dev/account-uid";
 
-/// Fields of a pod's spec that decide its nodes. Apply would replace their lists whole.
+/// The fields of a pod's spec that decide on which nodes the pod runs. They need special care,
+/// because server-side apply would replace their lists completely.
 const PLACEMENT_FIELDS: [&str; 3] = ["affinity", "nodeSelector", "tolerations"];
 
-/// The fields of [`PLACEMENT`] that differ from Skiff's template. Removed ones are null.
+/// The [`PLACEMENT_FIELDS`] in which the DaemonSet differs from Skiff's template. A field that was
+/// removed has the value null.
 type PlacementOverrides = Map<String, Value>;
 
-/// One DaemonSet and the ServiceAccount of its name, to which the API server binds a role.
+/// Manages one DaemonSet and the ServiceAccount of the same name. The API server binds a role to
+/// that account.
 pub(crate) struct ManagedDaemonSet {
     name: &'static str,
     objects: fn() -> DaemonObjects,
@@ -50,15 +58,16 @@ pub(crate) struct ManagedDaemonSet {
     unused_since: Mutex<Option<Instant>>,
 }
 
-/// The objects in which the daemons differ.
+/// The objects that differ between the DaemonSets of the gateway and the mesh.
 pub(crate) struct DaemonObjects {
     pub(crate) template: Value,
-    /// Created once, before the pods.
+    /// An optional Secret that is created once, before the pods start.
     pub(crate) secret: Option<Value>,
 }
 
 impl ManagedDaemonSet {
-    /// Queues `name` whenever [`Self::ensure`] may have work.
+    /// Creates the manager of the DaemonSet `name`. It adds `name` to `queue` after each change
+    /// that may give [`Self::ensure`] work to do.
     pub(crate) fn new(
         name: &'static str,
         objects: fn() -> DaemonObjects,
@@ -85,7 +94,8 @@ impl ManagedDaemonSet {
         self.context.caches.daemon_sets.get(&Key::new(NAMESPACE, self.name))
     }
 
-    /// Creates, upgrades or deletes the DaemonSet.
+    /// Creates or upgrades the DaemonSet if `is_used` is true. Otherwise deletes it after a short
+    /// delay.
     pub(crate) async fn ensure(&self, is_used: bool) -> Result<Next, Error> {
         let unused_for = {
             let mut since = self.unused_since.lock();
@@ -139,7 +149,8 @@ impl ManagedDaemonSet {
         }
         let placement = match observed {
             Some(daemon_set) => placement_overrides(daemon_set, &template),
-            // Without a revision, the apply would undo what was edited since the set's creation.
+            // The DaemonSet exists, but the cache does not show it yet. An apply without a
+            // `resourceVersion` would undo the edits that users have made since its creation.
             None if self.exists_on_server().await? => return Ok(()),
             None => self.fetch_saved_placement().await?,
         };
@@ -149,18 +160,20 @@ impl ManagedDaemonSet {
             template.put(&["spec", field], value.clone());
         }
         let mut set = daemon_set_manifest(name, template, versions, account);
-        // The revision protects a placement that the cache does not show yet.
+        // With the `resourceVersion`, the apply fails instead of overwriting a change of the
+        // placement that the cache does not show yet.
         if let Some(revision) = observed.and_then(|set| set.metadata.resource_version.as_deref()) {
             set.put(&["metadata", "resourceVersion"], revision);
         }
-        // Apply keeps what users have added, such as limits.
+        // Server-side apply keeps the fields that users have added, such as resource limits.
         let params = PatchParams::apply(name).force();
         let applied =
             self.untyped_api("apps", "daemonsets").patch(name, &params, &Patch::Apply(&set)).await;
         applied.map(drop).doing(|| format!("apply daemon set {NAMESPACE}/{name}"))
     }
 
-    /// Asks the server, since the cache may lack a set that the last pass has created.
+    /// Returns true if the DaemonSet exists. Asks the API server, because the cache may not yet
+    /// show a DaemonSet that the last pass created.
     async fn exists_on_server(&self) -> Result<bool, Error> {
         let set = self.untyped_api("apps", "daemonsets").get_opt(self.name).await;
         Ok(set.doing(|| format!("get daemon set {NAMESPACE}/{}", self.name))?.is_some())
@@ -183,7 +196,8 @@ impl ManagedDaemonSet {
         self.annotate_namespace(&key, desired.as_deref()).await
     }
 
-    /// Asks the server, since the cache may lack the last change.
+    /// Reads the placement that is saved in the namespace's annotation. Asks the API server,
+    /// because the cache may not show the last change yet.
     async fn fetch_saved_placement(&self) -> Result<PlacementOverrides, Error> {
         let key = self.placement_annotation_key();
         let api = self.context.api::<Namespace>();
@@ -194,7 +208,8 @@ impl ManagedDaemonSet {
         })
     }
 
-    /// Sets or removes an annotation of the daemons' namespace.
+    /// Sets an annotation on the namespace of the DaemonSets, or removes the annotation if `value`
+    /// is `None`.
     pub(crate) async fn annotate_namespace(
         &self,
         key: &str,
@@ -220,13 +235,14 @@ impl ManagedDaemonSet {
     }
 }
 
-/// An environment variable with a field of the pod.
+/// Returns an environment variable that takes its value from the pod's field `path` (the downward
+/// API).
 pub(crate) fn env_var_from_field(name: &str, path: &str) -> Value {
     json!({"name": name, "valueFrom": {"fieldRef": {"fieldPath": path}}})
 }
 
-/// A container that runs `skiff COMMAND`. It declares no port, since the scheduler would then
-/// keep its successor off the node.
+/// Returns a container that runs `skiff COMMAND`. The container declares no ports. If it did, the
+/// scheduler would not start a replacement pod on the same node while the old pod runs.
 pub(crate) fn skiff_container(command: &str, env: Value, capabilities: &[&str]) -> Value {
     json!({
         "name": command,
@@ -243,7 +259,8 @@ pub(crate) fn skiff_container(command: &str, env: Value, capabilities: &[&str]) 
     })
 }
 
-/// A pod in the host's network, for all real nodes that meet `requirement`.
+/// Returns the template of a pod that uses the host's network. The pod runs on all nodes that meet
+/// `requirement`, except hollow (simulated) nodes.
 pub(crate) fn pod_template(name: &str, container: Value, requirement: Option<Value>) -> Value {
     let mut required = vec![json!({"key": HOLLOW, "operator": "DoesNotExist"})];
     required.extend(requirement);
@@ -255,7 +272,8 @@ pub(crate) fn pod_template(name: &str, container: Value, requirement: Option<Val
             "priorityClassName": "system-cluster-critical",
             "hostNetwork": true,
             "dnsPolicy": "ClusterFirstWithHostNet",
-            // The variables of Services named skiff-… would be read as flags.
+            // Service links would create `SKIFF_*` environment variables for Services whose names
+            // begin with `skiff-`. The binary would read these variables as flags.
             "enableServiceLinks": false,
             "affinity": {"nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": nodes}},
             "containers": [container],
@@ -263,7 +281,8 @@ pub(crate) fn pod_template(name: &str, container: Value, requirement: Option<Val
     })
 }
 
-/// A new pod starts beside the old one, and takes its sockets over.
+/// Returns the DaemonSet's manifest. During an update, the new pod starts next to the old pod, and
+/// takes over the old pod's sockets.
 fn daemon_set_manifest(name: &str, mut template: Value, versions: &str, account: &str) -> Value {
     template.put(&["metadata", "annotations", ACCOUNT_UID_ANNOTATION], account);
     template.put(&["metadata", "annotations", VERSIONS_ANNOTATION], versions);
@@ -273,8 +292,8 @@ fn daemon_set_manifest(name: &str, mut template: Value, versions: &str, account:
         "metadata": {"name": name, "labels": {POD_LABEL: name}},
         "spec": {
             "selector": {"matchLabels": {POD_LABEL: name}},
-            // A gateway that is ready uses this time to publish its EndpointSlices. The mesh has no
-            // probe, and uses it to read the routes and take the sockets.
+            // A gateway pod that is ready uses this time to publish its EndpointSlices. A mesh pod
+            // has no probe, and uses this time to read the routes and take over the sockets.
             "minReadySeconds": 5,
             "updateStrategy": {"rollingUpdate": {"maxSurge": 1, "maxUnavailable": 0}},
             "template": template,
@@ -289,7 +308,8 @@ fn placement_overrides(daemon_set: &DaemonSet, template: &Value) -> PlacementOve
     changed.map(|field| (field.to_owned(), observed[field].clone())).collect()
 }
 
-/// The release of a node's agent. Hollow nodes run no program.
+/// Returns the version of a node's agent. Returns `None` for a hollow (simulated) node, because it
+/// runs no real pods.
 fn agent_version(node: &Node) -> Option<&str> {
     if is_hollow(node) {
         return None;
@@ -297,14 +317,15 @@ fn agent_version(node: &Node) -> Option<&str> {
     Some(&node.status.as_ref()?.node_info.as_ref()?.kubelet_version)
 }
 
-/// The distinct releases of the nodes.
+/// Returns the distinct Skiff versions of the nodes, separated by commas.
 fn distinct_agent_versions(nodes: &[Arc<Node>]) -> String {
     let versions = nodes.iter().filter_map(|node| agent_version(node));
     let versions: BTreeSet<&str> = versions.filter(|version| version.contains("skiff")).collect();
     Vec::from_iter(versions).join(",")
 }
 
-/// Whether a release or the account for which the DaemonSet was written has left the cluster.
+/// Returns true if the DaemonSet was written for a Skiff version that no node runs any more, or for
+/// a ServiceAccount that has been replaced.
 fn is_outdated(daemon_set: &DaemonSet, versions: &str, account: &str) -> bool {
     let is_gone = |written: &str| versions.split(',').all(|version| version != written);
     template_annotation(daemon_set, VERSIONS_ANNOTATION)

@@ -1,7 +1,8 @@
-//! Mesh controller: runs the mesh's process on every node while a pod needs it.
+//! Mesh controller, which runs the mesh proxy on every node for as long as any pod needs it.
 //!
-//! Reads pods, namespaces and Nodes. Writes the mesh's DaemonSet and ServiceAccount, and
-//! annotations of their namespace. The agents decide when a pod is a member.
+//! The controller reads pods, namespaces and Nodes. It writes the mesh's DaemonSet and
+//! ServiceAccount, and annotations of their namespace. The agents, not this controller, decide when
+//! a pod is a mesh member.
 
 use std::sync::Arc;
 
@@ -19,7 +20,8 @@ use crate::framework::pods;
 use crate::framework::queue::Queue;
 use crate::framework::runner::{Controller, Next};
 
-/// Longest time that a replaced process serves its open connections.
+/// The maximum time for which a mesh proxy keeps serving its open connections after it was
+/// replaced.
 const DRAIN_SECONDS: u32 = 3600;
 
 pub(crate) struct MeshController {
@@ -28,7 +30,8 @@ pub(crate) struct MeshController {
 }
 
 impl MeshController {
-    /// The controller and its queue, which has one key.
+    /// Creates the controller and its work queue. The queue has only one key, because each pass
+    /// handles the whole cluster.
     pub(crate) fn new(context: &Context) -> (Arc<Self>, Queue<&'static str>) {
         let queue = Queue::new();
         let namespaces = context.caches.namespaces.clone();
@@ -65,14 +68,16 @@ impl Controller for MeshController {
     async fn pass(&self, _: &&'static str) -> Result<Next, Error> {
         let caches = &self.context.caches;
         let is_used = caches.pods.all().iter().any(|pod| needs_mesh(pod, &caches.namespaces));
-        // First, so that the gateway knows of the mesh before any member runs.
+        // Announce the mesh before its pods start, so that the gateway knows about the mesh before
+        // any mesh member runs.
         self.ensure_running_annotation(is_used || self.daemon.cached_daemon_set().is_some())
             .await?;
         self.daemon.ensure(is_used).await
     }
 }
 
-/// A pod that leaves the mesh has its condition until its traffic is no longer captured.
+/// Returns true if the pod needs the mesh proxy. A pod that leaves the mesh still needs the proxy
+/// while its traffic is captured, and it keeps its mesh condition for that long.
 fn needs_mesh(pod: &Pod, namespaces: &Cache<Namespace>) -> bool {
     let namespace = namespaces.get(&Key::new("", meta::namespace(&pod.metadata)));
     !pods::is_terminal(pod)
@@ -88,20 +93,23 @@ fn has_running_annotation(namespace: &Namespace) -> bool {
     meta::annotation(&namespace.metadata, RUNNING).is_some()
 }
 
-/// The pod has no volume, because the agent mounts its socket by itself.
+/// Returns the pod template of the mesh proxy. The pod has no volume, because the agent mounts the
+/// proxy's socket by itself.
 fn mesh_daemon_objects() -> daemon::DaemonObjects {
     let env = json!([
         env_var_from_field("SKIFF_POD_NAME", "metadata.name"),
         env_var_from_field("SKIFF_NODE_NAME", "spec.nodeName"),
         env_var_from_field("SKIFF_MESH_ADDRESS", "status.hostIPs"),
     ]);
-    // To enter the pods' network namespaces, and to bind their clients' addresses there.
+    // The proxy needs these capabilities to enter the pods' network namespaces, and to bind the
+    // addresses of the pods' clients there.
     let container = daemon::skiff_container("mesh", env, &["SYS_ADMIN", "NET_ADMIN"]);
     let mut template = daemon::pod_template(NAME, container, None);
     let security =
         json!({"appArmorProfile": {"type": "Unconfined"}, "seLinuxOptions": {"type": "spc_t"}});
     template.put(&["spec", "securityContext"], security);
-    // Members may run on any node, and have no network without this pod.
+    // Tolerate all taints, because mesh members may run on any node and have no network without
+    // this pod.
     template.put(&["spec", "tolerations"], json!([{"operator": "Exists"}]));
     template.put(&["spec", "priorityClassName"], "system-node-critical");
     template.put(&["spec", "terminationGracePeriodSeconds"], DRAIN_SECONDS);

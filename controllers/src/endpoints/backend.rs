@@ -1,4 +1,8 @@
-//! Backends: the pods behind a service as both endpoint kinds see them.
+//! Converts the pods of a Service into backends.
+//!
+//! EndpointSlices and Endpoints list the same pods in two different formats. A [`Backend`] contains
+//! the facts about one pod that the two formats need, such as the pod's addresses, ports and
+//! readiness. Both controllers start from these backends.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -12,46 +16,49 @@ use skiff_ip::Family;
 use crate::framework::meta;
 use crate::framework::pods;
 
-/// Label of a node: its failure zone.
+/// The node label that specifies the node's failure zone.
 pub(super) const ZONE_LABEL: &str = "topology.kubernetes.io/zone";
 
-/// A port of a backend, by the name of the service's port.
+/// A port of a Service, together with the port number that it has on one backend.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct BackendPort {
-    /// Name of the service's port; empty for an only port without name.
+    /// The name of the Service's port. The name may be empty if the Service has only one port.
     pub(crate) name: String,
-    /// `TCP`, `UDP` or `SCTP`.
+    /// The transport protocol, which is `TCP`, `UDP` or `SCTP`.
     pub(crate) protocol: String,
+    /// The port number on which the pod receives the traffic.
     pub(crate) number: i32,
-    /// Application protocol of the service's port.
+    /// The `appProtocol` of the Service's port, such as `http`.
     pub(crate) app_protocol: Option<String>,
 }
 
-/// A pod behind a service.
+/// A pod that a Service selects and that has an IP address.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Backend {
+    /// The pod's IP addresses, each with its IP family.
     pub(crate) addresses: Vec<(Family, String)>,
-    /// Its ports, sorted.
+    /// The Service's ports with their numbers on this pod, in sorted order.
     pub(crate) ports: Vec<BackendPort>,
-    /// Whether its probes pass.
+    /// True if the pod's `Ready` condition is true. A terminating pod can still be serving.
     pub(crate) serving: bool,
-    /// The last transition of its condition `Ready`.
+    /// The time at which the pod's `Ready` condition last changed its status.
     pub(crate) readiness_changed: Option<Timestamp>,
-    /// Whether it is being deleted.
+    /// True if the deletion of the pod was requested.
     pub(crate) terminating: bool,
-    /// Its host name in DNS, below the service's name.
+    /// The pod's host name in DNS, where it is published as `HOSTNAME.SERVICE`.
     pub(crate) hostname: Option<String>,
+    /// The name of the node on which the pod runs.
     pub(crate) node: Option<String>,
-    /// The zone of its node.
+    /// The failure zone of the pod's node.
     pub(crate) zone: Option<String>,
-    /// The clients that should prefer it.
+    /// The topology hints, which say which clients should prefer this backend.
     pub(crate) hints: Option<EndpointHints>,
-    /// The pod.
+    /// The reference to the pod, which becomes the endpoint's `targetRef`.
     pub(crate) target: ObjectReference,
 }
 
 impl Backend {
-    /// Whether new connections may go there.
+    /// Returns true if new connections to the Service may be sent to this backend.
     pub(crate) fn is_ready(&self, service: &Service) -> bool {
         publishes_not_ready_addresses(service) || (self.serving && !self.terminating)
     }
@@ -63,8 +70,8 @@ impl Backend {
     }
 }
 
-/// The backends of `service` among the `pods` of its namespace that it
-/// selects, in the order of their names.
+/// Converts the pods that `service` selects into backends. The caller passes `pods` in the order of
+/// their names, and the backends keep this order. `find_node` looks up a node by its name.
 pub(crate) fn plan_backends(
     service: &Service,
     pods: &[Arc<Pod>],
@@ -120,6 +127,7 @@ fn backend_for_pod(
     })
 }
 
+/// Returns the IP family of `address`, or `None` if the text is not an IP address.
 fn ip_family_of(address: &str) -> Option<Family> {
     address.parse::<IpAddr>().ok().map(Family::of)
 }
@@ -145,8 +153,10 @@ fn pod_addresses(pod: &Pod) -> Vec<(Family, String)> {
     addresses
 }
 
-/// The service's ports on this pod. A named target port may have another number on
-/// each pod; a pod without that name lacks the port.
+/// Returns the Service's ports with their numbers on this pod, in sorted order.
+///
+/// A `targetPort` can be a name, and each pod can give this name a different number. If the pod has
+/// no port with the name, the result omits the Service's port.
 fn resolve_service_ports(service: &Service, pod: &Pod) -> Vec<BackendPort> {
     let service_ports = service.spec.iter().flat_map(|spec| spec.ports.iter().flatten());
 
@@ -197,6 +207,7 @@ fn protocol_or_tcp(protocol: Option<&str>) -> &str {
     protocol.filter(|protocol| !protocol.is_empty()).unwrap_or("TCP")
 }
 
+/// Returns the IP families for which the Service needs endpoints.
 pub(crate) fn service_ip_families(service: &Service) -> Vec<Family> {
     let Some(spec) = &service.spec else { return Vec::new() };
 
@@ -212,12 +223,13 @@ pub(crate) fn service_ip_families(service: &Service) -> Vec<Family> {
     vec![cluster_ip_family.unwrap_or(Family::V4)]
 }
 
-/// Whether the service has no virtual address.
+/// Returns true if the Service is headless, which means that it has no cluster IP.
 pub(crate) fn is_headless(service: &Service) -> bool {
     service.spec.as_ref().and_then(|spec| spec.cluster_ip.as_deref()) == Some("None")
 }
 
-/// Whether pods count as soon as they have an address, ready or not.
+/// Returns true if the Service sets `publishNotReadyAddresses`. Such a Service lists a pod as ready
+/// as soon as the pod has an address.
 pub(crate) fn publishes_not_ready_addresses(service: &Service) -> bool {
     service.spec.as_ref().and_then(|spec| spec.publish_not_ready_addresses).unwrap_or(false)
 }

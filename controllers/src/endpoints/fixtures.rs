@@ -1,4 +1,4 @@
-//! Services and pods with addresses for the table tests.
+//! Sample Services and pods for the tests of the endpoint controllers.
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Pod, Service, ServicePort, ServiceSpec};
@@ -6,7 +6,7 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
 use crate::testing;
 
-/// A service `web` with one port that selects `app=web`.
+/// Returns the Service `web`, which has one port and selects the pods with `app=web`.
 pub(crate) fn service(port: i32, target_port: Option<IntOrString>) -> Service {
     Service {
         metadata: testing::meta("web"),
@@ -20,7 +20,7 @@ pub(crate) fn service(port: i32, target_port: Option<IntOrString>) -> Service {
     }
 }
 
-/// A ready pod with this address.
+/// Returns a ready pod that has the IP address `ip`.
 pub(crate) fn pod(name: &str, ip: &str) -> Pod {
     let mut pod = testing::ready_pod(name, Timestamp::UNIX_EPOCH);
     pod.status.as_mut().unwrap().pod_ip = Some(ip.into());

@@ -1,9 +1,12 @@
-//! Topology hints: name the zone or node whose clients should use an endpoint.
+//! Computes topology hints, which specify the zone or the node whose clients should use an
+//! endpoint.
 //!
-//! `spec.trafficDistribution` names the endpoint's own zone, and its node for
-//! `PreferSameNode`. The annotation `service.kubernetes.io/topology-mode: Auto` takes
-//! precedence. It shares the endpoints among the zones in proportion to their CPUs, and
-//! gives no hints if that would overload an endpoint.
+//! With `spec.trafficDistribution`, the hint is the endpoint's own zone. For `PreferSameNode`, the
+//! hint also contains the endpoint's node.
+//!
+//! The annotation `service.kubernetes.io/topology-mode: Auto` takes precedence over that field. It
+//! distributes the endpoints among the zones in proportion to each zone's CPUs. If that would
+//! overload an endpoint, no hints are set.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,18 +21,21 @@ use crate::framework::context::Context;
 use crate::framework::meta::{self, Key};
 use crate::framework::queue::Queue;
 
-/// The annotations that ask for proportional hints; the older one takes precedence.
+/// The annotations with which a Service requests hints in proportion to the zones' CPUs. The first
+/// annotation is the older one, and takes precedence.
 const TOPOLOGY_MODE_ANNOTATIONS: [&str; 2] =
     ["service.kubernetes.io/topology-aware-hints", "service.kubernetes.io/topology-mode"];
 
-/// Labels of nodes whose CPUs do not count.
+/// The labels of control-plane nodes. The CPUs of these nodes do not count for their zone.
 const CONTROL_PLANE_LABELS: [&str; 2] =
     ["node-role.kubernetes.io/control-plane", "node-role.kubernetes.io/master"];
 
-/// Highest expected load of an endpoint, in percent of an even share.
+/// The highest load that an endpoint may be expected to get, in percent of the load with an even
+/// distribution.
 const MAX_LOAD_PERCENT: u128 = 120;
 
-/// Queues the Services with hints when the zone or the weight of a node changes.
+/// Queues all Services that use topology hints whenever a node's zone or CPU capacity changes, or
+/// the node starts or stops counting for its zone.
 pub(super) fn watch_nodes(queue: &Queue<Key>, context: &Context) {
     fn fields_that_affect_hints(node: &Arc<Node>) -> impl PartialEq {
         (node_zone(node), is_ready_worker_node(node), allocatable_cpu_milli(node))
@@ -48,7 +54,7 @@ pub(super) fn watch_nodes(queue: &Queue<Key>, context: &Context) {
     });
 }
 
-/// Sets the hints of the ready backends.
+/// Sets the topology hints of the ready backends, if the Service requests hints.
 pub(super) fn set_topology_hints(
     service: &Service,
     backends: &mut [Backend],
@@ -73,8 +79,9 @@ pub(super) fn set_topology_hints(
     }
 }
 
-/// The zone to serve for each endpoint, given its own zone. An endpoint serves its own,
-/// unless another zone has too few. `None` if there are not enough for all zones.
+/// Takes the zone in which each endpoint runs, and returns the zone that each endpoint must serve.
+/// An endpoint serves its own zone, unless another zone has too few endpoints. Returns `None` if
+/// there are fewer than two zones, or too few endpoints for all zones.
 fn plan_zone_hints(mut zones: Vec<String>, cpus: &BTreeMap<&str, u128>) -> Option<Vec<String>> {
     let count = zones.len() as u128;
     let total = cpus.values().sum::<u128>();
@@ -98,7 +105,8 @@ fn plan_zone_hints(mut zones: Vec<String>, cpus: &BTreeMap<&str, u128>) -> Optio
     Some(zones)
 }
 
-/// The CPUs of each zone, all above zero. `None` if a node lacks its zone or its CPUs.
+/// Returns the allocatable CPU of each zone in millicores. Every value is above zero. Returns
+/// `None` if a node that counts has no zone or no allocatable CPU.
 fn cpu_milli_by_zone(nodes: &[Arc<Node>]) -> Option<BTreeMap<&str, u128>> {
     let mut cpus = BTreeMap::new();
     for node in nodes.iter().filter(|node| is_ready_worker_node(node)) {
@@ -144,7 +152,8 @@ mod tests {
 
     #[test]
     fn zones_get_endpoints_in_proportion_to_their_cpus() {
-        // A letter is an endpoint in that zone; the CPUs are those of a, b and c.
+        // Each letter stands for one endpoint in the zone of that name. The numbers are the CPUs of
+        // the zones a, b and c.
         let cases = [
             ("even", "abc", &[4, 4, 4][..], Some("abc")),
             ("lent", "aaab", &[4, 4], Some("aabb")),

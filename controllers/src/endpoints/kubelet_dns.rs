@@ -1,7 +1,8 @@
-//! Gives the Service `kube-dns` an endpoint while a node runs Kubernetes' kubelet.
+//! Gives the Service `kube-dns` an endpoint for as long as any node runs Kubernetes' kubelet.
 //!
-//! Agents answer DNS themselves, but kube-proxy needs an endpoint: the leading master.
-//! Reads Nodes. Writes one EndpointSlice, and tells the master's DNS server when to run.
+//! Skiff's agents respond to DNS queries themselves. On a node with a kubelet, kube-proxy needs an
+//! endpoint for the queries, and that endpoint is the leading master. The controller reads Nodes
+//! and writes one EndpointSlice. It also tells the master's DNS server when to run.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -23,12 +24,13 @@ use crate::framework::runner::{Controller, Next};
 const NAMESPACE: &str = "kube-system";
 const SLICE_NAME: &str = "kube-dns-skiff";
 
-/// The DNS server of this master.
+/// The DNS server that this master runs for the pods on nodes with Kubernetes' kubelet.
 #[derive(Debug, Clone)]
 pub struct MasterDns {
-    /// Its address, for UDP and TCP.
+    /// The address on which the DNS server listens, for both UDP and TCP.
     pub address: SocketAddr,
-    /// The addresses of all kubelets. The server runs while there are any.
+    /// The channel on which the controller sends the addresses of all kubelets. The DNS server runs
+    /// while this set is not empty.
     pub kubelets_tx: watch::Sender<BTreeSet<IpAddr>>,
 }
 
@@ -38,7 +40,8 @@ pub(crate) struct KubeletDnsController {
 }
 
 impl KubeletDnsController {
-    /// The controller and its queue, which has one key.
+    /// Creates the controller and its work queue. The queue has only one key, because there is only
+    /// one EndpointSlice to write.
     pub(crate) fn new(context: &Context, server: MasterDns) -> (Arc<Self>, Queue<&'static str>) {
         let queue = Queue::new();
         queue.watches(&context.caches.nodes, |old, new| {
@@ -91,7 +94,8 @@ impl Controller for KubeletDnsController {
     }
 }
 
-/// The addresses of a node whose version is not Skiff's.
+/// Returns the addresses of a node that runs Kubernetes' kubelet, or `None` for any other node. A
+/// kubelet is recognized by a version that is not Skiff's.
 fn kubelet_addresses(node: &Node) -> Option<Vec<IpAddr>> {
     let status = node.status.as_ref()?;
     let version = &status.node_info.as_ref()?.kubelet_version;

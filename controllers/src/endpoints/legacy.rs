@@ -1,9 +1,9 @@
-//! Endpoints controller: writes the pods behind each service to the older Endpoints
-//! object, which `kubectl get endpoints` and some clients read.
+//! Endpoints controller, which lists the pods behind each Service in an Endpoints object. This kind
+//! is older than EndpointSlice, but `kubectl get endpoints` and some clients still read it.
 //!
-//! Reads Services, pods and nodes. Writes Endpoints of services that have a
-//! selector, nothing else. One object holds all addresses, so it is cut at a
-//! thousand; an annotation marks that.
+//! The controller reads Services, pods and Nodes. It writes only the Endpoints of Services that
+//! have a selector. One object must contain all addresses, so the list is truncated at 1,000
+//! addresses, and an annotation records the truncation.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -26,26 +26,27 @@ use crate::framework::meta::{self, Key};
 use crate::framework::queue::Queue;
 use crate::framework::runner::{Controller, Next};
 
-/// Label that names the writer of the object.
+/// The label that identifies the controller that writes an Endpoints object.
 const MANAGED_BY: &str = "endpoints.kubernetes.io/managed-by";
-/// Our value of it.
+/// This controller's value for the label `endpoints.kubernetes.io/managed-by`.
 const MANAGER: &str = "endpoint-controller";
-/// Annotation of an object that lacks some addresses.
+/// The annotation that marks an Endpoints object whose address list was truncated.
 const OVER_CAPACITY: &str = "endpoints.kubernetes.io/over-capacity";
-/// Largest number of addresses in one object.
+/// The maximum number of addresses in one Endpoints object.
 const MAX_ADDRESSES: usize = 1000;
 
 pub(crate) struct LegacyEndpointsController {
     context: Context,
-    /// Writes to the Endpoints, so that no pass works on an older state.
+    /// This controller's writes to Endpoints that the cache may not show yet. A pass waits for
+    /// them, so that it does not act on stale state.
     expectations: Expectations<Key>,
 }
 
 impl LegacyEndpointsController {
-    /// The controller and the queue that the caches feed.
+    /// Creates the controller and its work queue, and subscribes the queue to the caches.
     pub(crate) fn new(context: &Context) -> (Arc<Self>, Queue<Key>) {
         let queue = super::new_service_queue(context);
-        // Endpoints have the name of their service.
+        // An Endpoints object has the same name as its Service, so both have the same key.
         queue.reconciles(&context.caches.endpoints);
         (Arc::new(Self { context: context.clone(), expectations: Expectations::new() }), queue)
     }
@@ -64,7 +65,8 @@ impl Controller for LegacyEndpointsController {
         }
         let api = self.context.api_in::<Endpoints>(&key.namespace);
         let Some(service) = caches.services.get(key) else {
-            // Hand-made Endpoints may have no service.
+            // Endpoints that a user created may exist without a Service. So delete only the
+            // Endpoints that this controller wrote.
             let is_managed = |endpoints: &Endpoints| {
                 meta::label(&endpoints.metadata, MANAGED_BY) == Some(MANAGER)
             };
@@ -101,7 +103,8 @@ impl Controller for LegacyEndpointsController {
     }
 }
 
-/// The pods in the object, and whether each is listed as ready.
+/// Yields the reference to each pod in the Endpoints object, and whether the pod is listed as
+/// ready.
 fn listed_pod_readiness(
     endpoints: &Endpoints,
 ) -> impl Iterator<Item = (&Option<ObjectReference>, bool)> {
@@ -112,7 +115,8 @@ fn listed_pod_readiness(
         })
 }
 
-/// The desired object, based on the observed one.
+/// Returns the desired Endpoints of a Service. If the object exists, the result is an updated copy
+/// of `observed`.
 fn plan_endpoints(
     service: &Service,
     backends: &[Backend],
@@ -134,8 +138,8 @@ fn plan_endpoints(
     labels.insert(MANAGED_BY.into(), MANAGER.into());
     desired.metadata.labels = Some(labels);
 
-    // Endpoints hold one address family. They list pods being deleted only if the
-    // service publishes unready addresses.
+    // An Endpoints object contains only one IP family. It lists terminating pods only if the
+    // Service sets `publishNotReadyAddresses`.
     let family = service_ip_families(service).first().copied();
     let listed = backends
         .iter()
@@ -143,7 +147,7 @@ fn plan_endpoints(
     let mut usable: Vec<(&Backend, &str)> =
         listed.filter_map(|backend| Some((backend, backend.address(family?)?))).collect();
     if usable.len() > MAX_ADDRESSES {
-        // Ready ones first, since they serve.
+        // Keep the ready backends rather than the others, because only they receive traffic.
         usable.sort_by_key(|(backend, _)| !backend.is_ready(service));
         usable.truncate(MAX_ADDRESSES);
         desired
@@ -173,7 +177,8 @@ fn group_into_subsets(
     let mut groups: BTreeMap<Vec<BackendPort>, AddressesByReadiness> = BTreeMap::new();
     let has_ports = service.spec.iter().flat_map(|spec| &spec.ports).any(|ports| !ports.is_empty());
     for (backend, ip) in backends {
-        // Without a port, only the DNS name of a headless service is of use.
+        // A backend without ports is useful only for the DNS records of a headless Service that has
+        // no ports. Skip it in all other cases.
         if backend.ports.is_empty() && (has_ports || !is_headless(service)) {
             continue;
         }

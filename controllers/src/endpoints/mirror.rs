@@ -1,12 +1,12 @@
-//! EndpointSlice mirroring controller: copies hand-made Endpoints to EndpointSlices.
+//! EndpointSlice mirroring controller, which copies manually created Endpoints to EndpointSlices.
 //!
-//! A Service without a selector leads to the addresses in a user's Endpoints of the
-//! same name, for example to a database outside of the cluster. Proxies and DNS read
-//! only EndpointSlices, so this controller writes one for each list of ports.
+//! A Service without a selector sends its traffic to the addresses in the Endpoints object of the
+//! same name, which a user creates. An example is a database outside the cluster. Proxies and DNS
+//! read only EndpointSlices, so this controller writes one EndpointSlice for each list of ports.
 //!
-//! Reads Endpoints and Services. Writes EndpointSlices that carry its label,
-//! nothing else. Endpoints with the label `skip-mirror` are left alone; their
-//! author writes EndpointSlices, too.
+//! The controller reads Endpoints and Services. It writes only the EndpointSlices that have its
+//! `managed-by` label. Endpoints with the label `skip-mirror` are ignored, because their author
+//! also writes the EndpointSlices.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -26,15 +26,17 @@ use crate::framework::meta::{self, Key};
 use crate::framework::queue::Queue;
 use crate::framework::runner::{Controller, Next};
 
-/// Our value of the `managed-by` label.
+/// This controller's value for the `managed-by` label of EndpointSlices.
 const MANAGER: &str = "endpointslicemirroring-controller.k8s.io";
-/// Label of Endpoints that are not to be mirrored.
+/// The label that marks Endpoints that must not be mirrored.
 const SKIP_MIRROR_LABEL: &str = "endpointslice.kubernetes.io/skip-mirror";
-/// Annotation of Endpoints that only hold a lock.
+/// The annotation of Endpoints that are used only as a lock for leader election. They are not
+/// mirrored.
 const LEADER_ANNOTATION: &str = "control-plane.alpha.kubernetes.io/leader";
-/// Annotation of `kubectl apply`, which describes the Endpoints and not the slice.
+/// The annotation that `kubectl apply` sets. It describes the Endpoints object, so it is not copied
+/// to the EndpointSlice.
 const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
-/// Largest number of addresses per list of ports; the rest is left out.
+/// The maximum number of addresses for one list of ports. Further addresses are not mirrored.
 const MAX_ADDRESSES: usize = 1000;
 
 pub(crate) struct MirroringController {
@@ -43,11 +45,11 @@ pub(crate) struct MirroringController {
 }
 
 impl MirroringController {
-    /// The controller and the queue that the caches feed.
+    /// Creates the controller and its work queue, and subscribes the queue to the caches.
     pub(crate) fn new(context: &Context) -> (Arc<Self>, Queue<Key>) {
         let queue = Queue::new();
         let caches = &context.caches;
-        // Endpoints have the name of their service.
+        // An Endpoints object has the same name as its Service, so both have the same key.
         queue.reconciles(&caches.endpoints);
         queue.watches(&caches.services, |old, new| {
             let selects = |service: &Arc<Service>| super::pod_selector(service).is_some();
@@ -90,7 +92,8 @@ fn is_mirror_slice(slice: &EndpointSlice) -> bool {
     meta::label(&slice.metadata, MANAGED_BY) == Some(MANAGER)
 }
 
-/// Whether the Endpoints are hand-made, for a service without a selector.
+/// Returns true if the Endpoints must be mirrored. This requires that their Service exists and has
+/// no selector.
 fn should_mirror(endpoints: &Endpoints, service: Option<&Service>) -> bool {
     let metadata = &endpoints.metadata;
     let skipped = meta::label(metadata, SKIP_MIRROR_LABEL) == Some("true");
@@ -99,7 +102,7 @@ fn should_mirror(endpoints: &Endpoints, service: Option<&Service>) -> bool {
         && service.is_some_and(|service| !has_selector(service))
 }
 
-/// The slices with the content of the Endpoints.
+/// Converts Endpoints into EndpointSlices, one for each combination of IP family and list of ports.
 fn desired_slices(endpoints: &Endpoints) -> Vec<EndpointSlice> {
     let mut groups: BTreeMap<(&str, Vec<BackendPort>), BTreeMap<&str, Endpoint>> = BTreeMap::new();
     for subset in endpoints.subsets.iter().flatten() {
@@ -167,8 +170,8 @@ fn slice_metadata(endpoints: &Endpoints) -> ObjectMeta {
     }
 }
 
-/// Compares the desired with the observed slices. One for the same ports and address
-/// family is changed in place.
+/// Compares the desired with the observed EndpointSlices, and plans the writes. An observed slice
+/// with the same ports and IP family is updated instead of replaced.
 fn plan_mirror(desired: Vec<EndpointSlice>, mut observed: Vec<Arc<EndpointSlice>>) -> SlicePlan {
     let mut plan = SlicePlan::default();
     for desired in desired {

@@ -1,8 +1,14 @@
-//! Endpoints: the pods behind each service.
+//! Publishes the addresses of the pods behind each Service.
 //!
-//! `backend` collects the pods of a service. `slices` writes them to EndpointSlices,
-//! which the proxies read, and `legacy` to Endpoints. For services without a
-//! selector, `mirror` copies hand-made Endpoints to EndpointSlices.
+//! A Service selects pods by their labels, but proxies and DNS servers need IP addresses. These
+//! addresses change whenever pods are created or deleted. The controllers in this module therefore
+//! keep an up-to-date list of endpoints for each Service.
+//!
+//! - `backend` collects the pods of a Service.
+//! - `slices` writes these pods to EndpointSlices, which the proxies read.
+//! - `legacy` writes the same pods to the older kind Endpoints.
+//! - `mirror` handles Services without a selector. It copies the Endpoints that a user wrote to
+//!   EndpointSlices.
 
 mod backend;
 mod hints;
@@ -30,11 +36,11 @@ use crate::framework::meta::{self, Key};
 use crate::framework::queue::Queue;
 use crate::framework::triggers::keys_of_selecting_objects;
 
-/// Label of endpoints whose service has no virtual address.
+/// The label on the EndpointSlices and Endpoints of a headless Service, which has no cluster IP.
 const HEADLESS_LABEL: &str = "service.kubernetes.io/headless";
 
-/// A queue of services, triggered by changes of services, and of pods in the fields
-/// that endpoints show.
+/// Creates a work queue of Services. A Service is queued when it changes, and when one of its pods
+/// changes in a way that affects the endpoints.
 fn new_service_queue(context: &Context) -> Queue<Key> {
     let queue = Queue::new();
     let caches = &context.caches;
@@ -53,7 +59,8 @@ fn new_service_queue(context: &Context) -> Queue<Key> {
     queue
 }
 
-/// Queues the service of each changed EndpointSlice for which `is_managed` holds.
+/// Makes `queue` receive the key of a Service whenever one of the Service's EndpointSlices changes.
+/// Only the slices for which `is_managed` returns true count.
 fn watch_managed_slices(
     queue: &Queue<Key>,
     context: &Context,
@@ -66,8 +73,8 @@ fn watch_managed_slices(
     });
 }
 
-/// Whether the pod changed in a field that endpoints show. Most changes of pods are
-/// in others.
+/// Returns true if the pod changed in a field on which its endpoints depend. Most changes of a pod
+/// do not affect the endpoints.
 fn change_affects_endpoints(old: &Pod, new: &Pod) -> bool {
     fn fields_used_by_endpoints(pod: &Pod) -> impl PartialEq {
         let status = pod.status.as_ref();
@@ -85,13 +92,16 @@ fn change_affects_endpoints(old: &Pod, new: &Pod) -> bool {
     fields_used_by_endpoints(old) != fields_used_by_endpoints(new)
 }
 
+/// Returns true if the pod has all labels in the Service's selector. A Service without a selector
+/// selects no pods.
 fn service_selects_pod(service: &Service, pod: &Pod) -> bool {
     let Some(selector) = pod_selector(service) else { return false };
     let labels = meta::labels(&pod.metadata);
     selector.iter().all(|(name, value)| labels.get(name) == Some(value))
 }
 
-/// The selector of a service whose endpoints these controllers write.
+/// Returns the labels by which the Service selects pods. Returns `None` if the Service has no
+/// selector or has the type `ExternalName`. No endpoints are computed from pods for such a Service.
 fn pod_selector(service: &Service) -> Option<&std::collections::BTreeMap<String, String>> {
     let spec = service.spec.as_ref()?;
     if spec.type_.as_deref() == Some("ExternalName") {
@@ -100,7 +110,8 @@ fn pod_selector(service: &Service) -> Option<&std::collections::BTreeMap<String,
     spec.selector.as_ref().filter(|selector| !selector.is_empty())
 }
 
-/// The backends of a service, `None` when another client writes its endpoints.
+/// Finds the Service's backends in the caches. Returns `None` if the Service does not select pods,
+/// because then another client writes the Service's endpoints.
 fn find_backends(caches: &Caches, service: &Service) -> Option<Vec<Backend>> {
     // Return early if the Service has no selector.
     pod_selector(service)?;

@@ -1,15 +1,18 @@
-//! EndpointSlice controller: writes the pods behind each service to slices of up to
-//! a hundred endpoints.
+//! The EndpointSlice controller, which lists the pods behind each Service in EndpointSlices.
 //!
-//! Reads Services, pods and the zones of nodes. Writes EndpointSlices of
-//! services that have a selector, nothing else.
+//! The proxy and the DNS server on every node must know the addresses behind each Service. If one
+//! object listed all these addresses, the change of a single pod would send the whole list to every
+//! node again. The list is therefore split into slices of up to 100 endpoints.
 //!
-//! Every proxy and every DNS server on every node receives each slice that
-//! changes, so a pass changes as few of them as it can: endpoints stay in the
-//! slice they are in, new ones fill slices that change anyway before others,
-//! and slices are never rebalanced.
+//! Every node still receives each slice that changes, so a pass changes as few slices as it can:
 //!
-//! `hints` adds topology hints. Hand-made Endpoints are `mirror`'s.
+//! - An endpoint stays in the slice that already contains it.
+//! - A new endpoint preferably goes into a slice that must be written anyway.
+//! - Endpoints are never moved to balance the sizes of the slices.
+//!
+//! The controller reads Services, pods and the zones of nodes. It writes only the EndpointSlices of
+//! Services that have a selector. The module `hints` adds topology hints, and the module `mirror`
+//! handles Endpoints that a user wrote.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -31,21 +34,23 @@ use crate::framework::meta::{self, Key};
 use crate::framework::queue::Queue;
 use crate::framework::runner::{Controller, Next};
 
-/// Label that names the controller of a slice.
+/// The label that says which controller manages an EndpointSlice.
 pub(super) const MANAGED_BY: &str = "endpointslice.kubernetes.io/managed-by";
-/// Our value of it.
+/// The value of the label [`MANAGED_BY`] on the slices that this controller manages.
 const MANAGER: &str = "endpointslice-controller.k8s.io";
-/// Largest number of endpoints in a slice.
+/// The maximum number of endpoints in one EndpointSlice.
 const SLICE_CAPACITY: usize = 100;
 
-/// The EndpointSlice controller.
+/// The controller that keeps the EndpointSlices of each Service in line with the Service's pods.
 pub(crate) struct EndpointSliceController {
     context: Context,
+    /// The controller's writes to EndpointSlices that the cache does not show yet, for each
+    /// Service.
     expectations: Expectations<Key>,
 }
 
 impl EndpointSliceController {
-    /// The controller and the queue that the caches feed.
+    /// Creates the controller and its work queue. Changes in the caches add Services to the queue.
     pub(crate) fn new(context: &Context) -> (Arc<Self>, Queue<Key>) {
         let queue = super::new_service_queue(context);
         super::watch_managed_slices(&queue, context, is_managed_slice);
@@ -117,11 +122,12 @@ fn listed_pod_readiness(
     })
 }
 
+/// Returns true if the slice's label says that this controller manages the slice.
 fn is_managed_slice(slice: &EndpointSlice) -> bool {
     meta::label(&slice.metadata, MANAGED_BY) == Some(MANAGER)
 }
 
-/// The slices to write and delete.
+/// The EndpointSlices that one pass must create, update and delete.
 #[derive(Debug, Default, PartialEq)]
 pub(super) struct SlicePlan {
     pub(super) create: Vec<EndpointSlice>,
@@ -129,7 +135,8 @@ pub(super) struct SlicePlan {
     pub(super) delete: Vec<Arc<EndpointSlice>>,
 }
 
-/// Applies a plan for the service `key`.
+/// Sends the writes of `plan` to the API server, and records each write in `expectations`. `key`
+/// identifies the Service to which the slices belong.
 pub(super) async fn apply_slice_plan(
     context: &Context,
     expectations: &Expectations<Key>,
@@ -388,6 +395,7 @@ fn endpoint_identity(endpoint: &Endpoint) -> String {
     format!("{pod_uid}/{}", endpoint.addresses.join(","))
 }
 
+/// Builds the entry of an EndpointSlice for one `address` of a backend.
 fn endpoint_for_backend(service: &Service, backend: &Backend, address: &str) -> Endpoint {
     Endpoint {
         addresses: vec![address.to_owned()],
@@ -405,6 +413,7 @@ fn endpoint_for_backend(service: &Service, backend: &Backend, address: &str) -> 
     }
 }
 
+/// Converts a backend's ports into the type that an EndpointSlice uses for its ports.
 pub(super) fn to_endpoint_ports(ports: &[BackendPort]) -> Vec<EndpointPort> {
     let to_endpoint_port = |port: &BackendPort| EndpointPort {
         name: Some(port.name.clone()),
@@ -415,6 +424,8 @@ pub(super) fn to_endpoint_ports(ports: &[BackendPort]) -> Vec<EndpointPort> {
     ports.iter().map(to_endpoint_port).collect()
 }
 
+/// Returns the labels that each slice of the Service must have. These are the Service's own labels,
+/// plus the labels that this controller sets.
 fn desired_slice_labels(service: &Service) -> BTreeMap<String, String> {
     let mut labels = meta::labels(&service.metadata).clone();
     labels.remove(HEADLESS_LABEL);
@@ -426,6 +437,7 @@ fn desired_slice_labels(service: &Service) -> BTreeMap<String, String> {
     labels
 }
 
+/// Builds a new EndpointSlice that `service` owns. The API server completes the slice's name.
 fn new_slice(
     service: &Service,
     family: Family,
@@ -467,7 +479,7 @@ mod tests {
             .collect()
     }
 
-    /// The slices as they are after the plan, with names and revisions.
+    /// Returns the slices that exist after `plan` is applied to `observed`. New slices get a name.
     fn slices_after_plan(
         plan: &SlicePlan,
         mut observed: Vec<Arc<EndpointSlice>>,
@@ -488,6 +500,7 @@ mod tests {
         observed
     }
 
+    /// Returns the numbers of slices that the plan creates, updates and deletes, in this order.
     fn count_writes(plan: &SlicePlan) -> (usize, usize, usize) {
         (plan.create.len(), plan.update.len(), plan.delete.len())
     }

@@ -1,7 +1,8 @@
-//! The annotation `last-change-trigger-time`: the time of the change that caused a write of
-//! endpoints. Proxies and DNS servers measure their delay against it. Pure.
+//! Computes the annotation `last-change-trigger-time`, which records the time of the change that
+//! caused a write of endpoints. Proxies and DNS servers use it to measure their delay. This file
+//! does no I/O.
 //!
-//! Only objects that are written anyway get it.
+//! The annotation is set only on objects that must be written anyway.
 
 use std::collections::HashSet;
 
@@ -13,8 +14,10 @@ use super::backend::Backend;
 
 pub(super) const TRIGGER_TIME: &str = "endpoints.kubernetes.io/last-change-trigger-time";
 
-/// The service's creation if it has no endpoint objects yet. Otherwise the earliest change of
-/// readiness that the `observed` pods do not show. Other changes have no known time.
+/// Returns the time of the change that causes this write. If the Service has no endpoint objects
+/// yet, that is the Service's creation time. Otherwise it is the earliest change of a pod's
+/// readiness that `observed` does not show yet. Returns `None` for other changes, because their
+/// time is unknown.
 pub(super) fn plan_trigger_time<'a>(
     service: &Service,
     backends: &[Backend],
@@ -31,7 +34,8 @@ pub(super) fn plan_trigger_time<'a>(
     changed.filter_map(|backend| backend.readiness_changed).min()
 }
 
-/// Sets the annotation, or removes that of an earlier write.
+/// Sets the trigger time annotation to `time`. If `time` is `None`, removes the annotation that an
+/// earlier write has left.
 pub(super) fn set_annotation(metadata: &mut ObjectMeta, time: Option<Timestamp>) {
     let mut annotations = metadata.annotations.take().unwrap_or_default();
     annotations.remove(TRIGGER_TIME);

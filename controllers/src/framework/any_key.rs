@@ -1,13 +1,20 @@
-//! Queue keys without their type, so that all controllers share one compiled queue and runner.
+//! A wrapper that hides the type of a work queue's keys.
+//!
+//! Controllers use different types of keys. If the queue and the runner were generic over the key,
+//! Rust would compile them again for each type. They work with `AnyKey` instead, so that all
+//! controllers share one compiled copy.
 
 use std::any::Any;
 use std::fmt::{self, Debug};
 use std::hash::{Hash, Hasher};
 use std::sync::Arc;
 
-/// A type that can be a key: `Eq` and `Hash` in a form that a trait object can have.
+/// A type that can be the key of a work queue. A trait object cannot use `Eq` and `Hash` directly,
+/// so this trait offers both in another form.
 pub(crate) trait QueueKey: Any + Debug + Send + Sync {
+    /// Returns whether `other` has the same type and the same value as this key.
     fn equals(&self, other: &dyn Any) -> bool;
+    /// Feeds this key into `hasher`, as `Hash::hash` does.
     fn hash_into(&self, hasher: &mut dyn Hasher);
 }
 
@@ -21,7 +28,7 @@ impl<K: Any + Debug + Eq + Hash + Send + Sync> QueueKey for K {
     }
 }
 
-/// A key of any type. It compares, hashes and prints as that key.
+/// A queue key of any type. An `AnyKey` is compared, hashed and printed like the key that it wraps.
 #[derive(Clone)]
 pub(crate) struct AnyKey(Arc<dyn QueueKey>);
 
@@ -30,6 +37,7 @@ impl AnyKey {
         Self(Arc::new(key))
     }
 
+    /// Returns the wrapped key. Panics if the key is not of type `K`.
     pub(crate) fn downcast<K: QueueKey>(&self) -> &K {
         let key: &dyn Any = &*self.0;
         key.downcast_ref().expect("a queue holds keys of one type")

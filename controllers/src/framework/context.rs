@@ -1,7 +1,12 @@
-//! The parts that all controllers share: client, caches, event recorder and
-//! configuration.
+//! The context, which gives a controller access to the cluster.
 //!
-//! The list under `caches!` declares every cache. A new one is one line there.
+//! Many controllers read the same kinds, such as pods. A separate watch and cache for each
+//! controller would waste memory and load the API server. All controllers therefore share one
+//! `Context`. It contains the caches for reading, the API client for writing, the recorder of
+//! Events and the configuration.
+//!
+//! The call of `caches!` near the end of this file declares every cache. To add a cache, add one
+//! line there.
 
 use std::sync::Arc;
 
@@ -42,21 +47,23 @@ use crate::framework::events::{Recorder, Severity};
 use crate::framework::meta::{self, Key};
 use crate::framework::{indexes, pods};
 
-/// The shared parts. Clones share them.
+/// The client, caches and settings that all controllers share. A clone refers to the same caches.
 #[derive(Clone)]
 pub(crate) struct Context {
-    /// Client of the API server.
+    /// The client that sends requests to the API server.
     pub(crate) client: Client,
-    /// The cluster as the watches show it.
+    /// The local copies of the cluster's objects, which watches keep up to date.
     pub(crate) caches: Arc<Caches>,
+    /// The recorder that writes Events.
     pub(crate) events: Recorder,
-    /// The configuration that `run` got.
+    /// The configuration with which the controllers were started.
     pub(crate) config: Arc<Config>,
+    /// Tells how long this master had already watched each revision when its controllers started.
     pub(crate) watched: Watched,
 }
 
 impl Context {
-    /// Records an event about `object` in the name of `component`.
+    /// Records an Event about `object`. `component` appears as the source of the Event.
     pub(crate) fn record_event(
         &self,
         component: &'static str,
@@ -69,18 +76,20 @@ impl Context {
         self.events.record(component, &reference, severity, reason, message);
     }
 
-    /// The API of a cluster-scoped kind.
+    /// Returns the API client for a cluster-scoped kind.
     pub(crate) fn api<K: Resource<DynamicType = ()>>(&self) -> Api<K> {
         Api::all(self.client.clone())
     }
 
-    /// The API of a kind in one namespace.
+    /// Returns the API client for the objects of one kind in `namespace`.
     pub(crate) fn api_in<K: Resource<DynamicType = ()>>(&self, namespace: &str) -> Api<K> {
         Api::namespaced(self.client.clone(), namespace)
     }
 
-    /// Deletes `object` on the preconditions [`meta::identity`] or [`meta::unchanged`].
-    /// One that is gone already counts as deleted.
+    /// Deletes `object`. If the object no longer exists, the deletion counts as successful.
+    ///
+    /// The argument `preconditions` is either [`meta::same_uid_preconditions`] or
+    /// [`meta::unchanged_preconditions`].
     pub(crate) async fn delete<K: Resource<DynamicType = ()>>(
         &self,
         object: &K,
@@ -93,8 +102,11 @@ impl Context {
         Ok(())
     }
 
-    /// Patches an object. The server refuses if it has changed meanwhile, and the next
-    /// pass works on the new state.
+    /// Applies a merge patch to `object`. If `is_status_patch` is true, the patch is sent to the
+    /// object's status subresource.
+    ///
+    /// The API server rejects the patch if the object has changed since it was read. The next pass
+    /// then works with the new state.
     pub(crate) async fn patch<K: Resource<DynamicType = ()> + DeserializeOwned>(
         &self,
         object: &K,
@@ -118,7 +130,8 @@ impl Context {
         patched.doing(|| format!("update {} {}", K::plural(&()), Key::of(meta)))
     }
 
-    /// Writes the status of `update`, the object at `key`. Errors call it `noun`.
+    /// Replaces the status of the object at `key` with the status in `update`. `noun` is the word
+    /// for the object's kind in error messages.
     pub(crate) async fn write_status<K>(
         &self,
         noun: &str,
@@ -136,15 +149,20 @@ impl Context {
     }
 }
 
-/// Declares [`Caches`] from lines of the form
-/// `name: Kind where "field selector" { strip: …, index: … }`. The last two parts
-/// may be left out; `Shape` explains the braces.
+/// Declares the struct [`Caches`], with one field for each line of this form:
+///
+/// ```text
+/// name: Kind where "field selector" { strip: …, index: … }
+/// ```
+///
+/// The `where` clause and the braces are optional. The braces contain fields of `CacheOptions`.
 macro_rules! caches {
     ($(
         $(#[$doc:meta])*
         $cache:ident: $kind:ty $(where $fields:literal)? $({ $($part:ident: $value:expr),+ })?
     ),+ $(,)?) => {
-        /// One cache, and with it one watch, per kind.
+        /// The caches that all controllers share. Each cache contains one kind and has its own
+        /// watch.
         pub(crate) struct Caches {
             $($(#[$doc])* pub(crate) $cache: Cache<$kind>,)+
         }
@@ -161,7 +179,8 @@ macro_rules! caches {
                 }
             }
 
-            /// Starts the watches. Subscribe first.
+            /// Starts one task for each cache, which fills the cache from a watch. Controllers must
+            /// subscribe to the caches before this call, or they miss the first list.
             pub(crate) fn start(
                 &self,
                 client: &Client,
@@ -178,7 +197,7 @@ macro_rules! caches {
                 }
             }
 
-            /// Waits until all caches hold their first list.
+            /// Waits until every cache has received its first complete list.
             pub(crate) async fn synced(&self) {
                 for cache in [$(&self.$cache.untyped),+] {
                     cache.synced().await;
@@ -189,54 +208,57 @@ macro_rules! caches {
 }
 
 caches! {
-    /// Pods, without the fields that only the kubelet reads.
+    /// Pods, without the fields that only the agent needs.
     pods: Pod { strip: pods::strip_unused_fields, index: pods::index_terms },
     replica_sets: ReplicaSet,
     replication_controllers: ReplicationController,
     deployments: Deployment,
     services: Service,
-    /// EndpointSlices, indexed by the key of their service.
+    /// EndpointSlices, indexed by the key of their Service.
     slices: EndpointSlice { index: indexes::slice_index_terms },
     endpoints: Endpoints,
     namespaces: Namespace,
-    /// Nodes, without their list of images.
+    /// Nodes, without their list of images, and indexed by the volumes that are attached to them.
     nodes: Node { strip: strip_images, index: indexes::attached_volumes },
-    /// Leases. Those in `kube-node-lease` are the heartbeats of nodes.
+    /// Leases. The Leases in the namespace `kube-node-lease` are the heartbeats of the nodes.
     leases: Lease,
-    /// Metadata of Events: only their age matters.
+    /// Only the metadata of Events, because the controllers need nothing but the age of an Event.
     events: PartialObjectMeta<Event> { strip: strip_event },
-    /// Bootstrap tokens, with which nodes join.
+    /// The Secrets that contain bootstrap tokens, with which nodes join the cluster.
     bootstrap_tokens: Secret where "type=bootstrap.kubernetes.io/token",
     signing_requests: CertificateSigningRequest,
     daemon_sets: DaemonSet,
     stateful_sets: StatefulSet,
-    /// ControllerRevisions, the templates of DaemonSets and StatefulSets, indexed like
-    /// pods by their controller or, without one, by namespace.
+    /// ControllerRevisions, which store the pod templates of DaemonSets and StatefulSets. They are
+    /// indexed by their controller, or by their namespace if they have no controller.
     controller_revisions: ControllerRevision {
         index: |revision| vec![pods::owner_term(&revision.metadata)]
     },
-    /// Jobs, indexed like pods by their controller or, without one, by namespace.
+    /// Jobs, indexed by their controller, or by their namespace if they have no controller.
     jobs: Job { index: |job| vec![pods::owner_term(&job.metadata)] },
     cron_jobs: CronJob,
     autoscalers: HorizontalPodAutoscaler,
     resource_quotas: ResourceQuota,
     disruption_budgets: PodDisruptionBudget,
-    /// PersistentVolumes, indexed by the claim that they refer to and by their unique name.
+    /// PersistentVolumes, indexed by the claim that they refer to. CSI volumes are also indexed by
+    /// their unique name.
     volumes: PersistentVolume { index: indexes::volume_index_terms },
     claims: PersistentVolumeClaim,
     storage_classes: StorageClass,
     csi_drivers: CSIDriver,
     attachments: VolumeAttachment { index: indexes::attachment_index_terms },
-    /// The settings of load balancers.
+    /// The ConfigMap with the settings for load balancers.
     balancer_settings: ConfigMap
         where "metadata.namespace=kube-system,metadata.name=skiff-load-balancer",
-    /// The ingress CA, its published certificate, and the certificates that it has signed.
+    /// The Secret that contains the certificate authority (CA) for Ingresses.
     ingress_ca: Secret where "metadata.namespace=kube-system,metadata.name=skiff-ingress-ca",
+    /// The ConfigMap that publishes the certificate of the ingress CA.
     ingress_ca_map: ConfigMap where "metadata.namespace=kube-public,metadata.name=skiff-ingress-ca",
+    /// The Secrets with the certificates that the ingress CA has signed.
     host_certificates: Secret
         where "metadata.namespace=kube-system,type=skiff.dev/host-certificates",
     accounts: ServiceAccount,
-    /// Secrets with long-lived tokens, indexed by the key of their account.
+    /// The Secrets that contain long-lived tokens, indexed by the key of their ServiceAccount.
     token_secrets: Secret where "type=kubernetes.io/service-account-token" {
         index: |secret| vec![indexes::service_account_key(secret).to_string()]
     },
@@ -244,13 +266,14 @@ caches! {
     root_ca_maps: ConfigMap where "metadata.name=kube-root-ca.crt",
 }
 
+/// Removes the list of images from a Node before it is cached, to save memory.
 fn strip_images(node: &mut Node) {
     if let Some(status) = &mut node.status {
         status.images = None;
     }
 }
 
-/// Drops the metadata that the expiry of an event does not need.
+/// Removes the metadata that is not needed to decide when an Event expires.
 fn strip_event(event: &mut PartialObjectMeta<Event>) {
     event.types = None;
     event.metadata.annotations = None;

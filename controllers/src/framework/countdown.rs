@@ -1,13 +1,17 @@
-//! Countdowns before a deletion, which run only while this master does.
+//! Countdowns that delay a deletion, and that advance only while this master is running.
 //!
-//! A node cannot report to a master that is switched off, suspended or stopped, so that
-//! time must not count against its pods. Stored timestamps and the wall clock include it,
-//! and the monotonic clock includes a stopped process and some paused virtual machines.
-//! So a countdown lives in memory and advances in short steps, and a long gap between two
-//! steps counts as one.
+//! Some controllers delete an object after a problem has lasted for some time. For example, the
+//! pods of a silent node are evicted. But a node cannot report to a master that is switched off,
+//! suspended or stopped, so such time must not count against the node's pods.
 //!
-//! A new leader has watched the cluster as a follower. Its countdowns begin with that time
-//! ([`Watched`]), or a cluster whose leader changes often would never finish one.
+//! No clock measures the right time. Stored timestamps and the wall clock include every outage. The
+//! monotonic clock also keeps running while the process is stopped, and in some paused virtual
+//! machines. A countdown is therefore kept in memory, and advances in short steps. A long gap
+//! between two steps counts as only one step.
+//!
+//! If every new leader started its countdowns at zero, a cluster whose leader changes often would
+//! never finish a countdown. A new leader has already watched the cluster as a follower, so its
+//! countdowns start with that time ([`Watched`]).
 
 use std::collections::HashMap;
 use std::hash::Hash;
@@ -18,23 +22,27 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// Time between two steps.
+/// The usual time between two steps of a countdown.
 const STEP_INTERVAL: Duration = Duration::from_secs(2);
-/// Most time that one step counts.
+/// The most that a countdown advances in one step, even if more time has passed.
 const LONGEST_STEP: Duration = Duration::from_secs(3);
 
-/// The time for which this master had watched each revision when its controllers started.
-/// By default it is zero, as with etcd as the store.
+/// Tells how long this master had already watched each revision when its controllers started.
+///
+/// The default value reports zero for every revision. It is used, for example, when etcd is the
+/// store.
 #[derive(Clone, Default)]
 pub struct Watched(Option<Arc<dyn Fn(u64) -> Duration + Send + Sync>>);
 
 impl Watched {
-    /// Takes the time from `age`, which counts only while the cluster could be written to.
+    /// Wraps the function `age`, which returns the watched time for a revision. `age` must count
+    /// only the time during which the cluster accepted writes.
     pub fn new(age: impl Fn(u64) -> Duration + Send + Sync + 'static) -> Self {
         Self(Some(Arc::new(age)))
     }
 
-    /// The time for which an object had been as it is.
+    /// Returns how long this master had seen the object unchanged when the controllers started.
+    /// Returns zero if that time is unknown.
     pub(crate) fn time_unchanged(&self, object: &ObjectMeta) -> Duration {
         let revision: Option<u64> =
             object.resource_version.as_ref().and_then(|text| text.parse().ok());
@@ -135,7 +143,7 @@ mod tests {
 
     const TEN_SECONDS: Duration = Duration::from_secs(10);
 
-    /// Seconds until a limit is reached.
+    /// Advances the countdowns until a limit is reached, and returns how many seconds that took.
     async fn seconds_until_limit(
         countdowns: &Countdowns<()>,
         uid: &str,

@@ -1,6 +1,9 @@
-//! Names the pass that a task runs, so that a lab's slow motion can tell who writes.
+//! Records which pass a task is running, for the slow motion of a lab.
 //!
-//! The API server of the same process answers a request in its sender's task, and asks here.
+//! In slow motion, the API server announces each write together with the controller that sent it.
+//! The request itself does not identify the controller's pass. However, an API server in the same
+//! process handles a request in the task of the sender. The runner therefore stores the pass in a
+//! task-local variable, and the API server reads that variable with `current_pass`.
 
 use std::sync::{Arc, OnceLock};
 

@@ -1,37 +1,43 @@
-//! Discovers the server's resources, for the controllers that work on all kinds.
+//! API discovery: finds out which resources the API server serves.
 //!
-//! The versions of a group may have different resources, so each resource gets the best
-//! version that has it. The answer holds only until a definition or an APIService changes.
+//! Some controllers, such as the garbage collector, work on objects of every kind. They cannot use
+//! a fixed list of kinds, because users can add kinds at any time. They request the list from the
+//! API server instead. The result is valid only until a CRD or an APIService changes.
+//!
+//! The versions of an API group may have different resources. For each resource, this file chooses
+//! the most preferred version that has the resource.
 
 use kube::Client;
 use kube::core::GroupVersionKind;
 use kube::core::discovery::v2::{APIGroupDiscovery, APIResourceDiscovery};
 use kube::discovery::{ApiResource, verbs};
 
-/// Groups whose objects are all served under a newer group as well.
+/// The API groups that discovery skips, because all their objects are also served in a newer group.
 const MOVED_GROUPS: [&str; 1] = ["extensions"];
 
-/// The resources at one time.
+/// The resources that the API server served at the time of one discovery.
 #[derive(Debug, Default)]
 pub(crate) struct DiscoveredResources {
-    /// All that can be listed and deleted.
+    /// All resources that can be listed and deleted.
     pub(crate) served: Vec<ServedResource>,
-    /// Groups that may have more: their aggregated API server does not answer.
+    /// The API groups whose aggregated API server does not respond. These groups may have resources
+    /// that are missing from `served`.
     pub(crate) unavailable_groups: Vec<String>,
 }
 
 /// A resource that can be listed and deleted.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct ServedResource {
-    /// Its group, best version and plural name.
+    /// The resource's group, preferred version and plural name.
     pub(crate) resource: ApiResource,
-    /// The same in its other versions.
+    /// The same resource in the other API versions that serve it.
     pub(crate) other_versions: Vec<ApiResource>,
-    /// Whether its objects live in namespaces.
+    /// Whether the resource's objects belong to namespaces.
     pub(crate) namespaced: bool,
-    /// Whether it can be watched.
+    /// Whether the resource supports the verb `watch`.
     pub(crate) watchable: bool,
-    /// Whether all its objects can be deleted in one request.
+    /// Whether the resource supports the verb `deletecollection`, which deletes many objects in one
+    /// request.
     pub(crate) deletes_collections: bool,
 }
 

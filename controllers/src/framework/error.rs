@@ -1,28 +1,34 @@
-//! Errors of a pass. Each is retried with back-off; the variants differ in the log
-//! level.
+//! The errors with which a controller's pass can fail.
+//!
+//! Many failures are normal. For example, a write fails if another client has changed the object
+//! first. The runner retries every failed pass with a back-off, so the type of error only decides
+//! whether the runner logs a warning.
+//!
+//! This file also has helpers that recognize common errors of the API server.
 
 pub(crate) use skiff_client::{chain, is_namespace_terminating};
 
+/// The reason why a pass failed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Error {
-    /// The API server refused or could not be reached.
+    /// The API server rejected a request or could not be reached.
     #[error("{what}")]
     Api {
-        /// The action, such as `create pod shop/web-`.
+        /// The action that failed, such as `create pod shop/web-`.
         what: String,
-        /// The server's answer, or the failure to reach it.
+        /// The API server's error response, or the error of the connection.
         source: kube::Error,
     },
-    /// The object has a value that the controller cannot act on.
+    /// The reconciled object contains a value that the controller cannot act on.
     #[error("{0}")]
     Invalid(String),
-    /// Another pass has to finish the work.
+    /// The pass could not finish its work, so another pass has to continue.
     #[error("{0}")]
     Unfinished(String),
 }
 
 impl Error {
-    /// The failure without the action, as conditions report it.
+    /// Returns the error's text without the action that failed. Status conditions report this text.
     pub(crate) fn cause(&self) -> String {
         match self {
             Self::Api { source, .. } => chain(source),
@@ -30,7 +36,7 @@ impl Error {
         }
     }
 
-    /// Whether the failure is ordinary and not worth a warning.
+    /// Returns whether the failure is part of normal operation, so that it needs no warning.
     pub(crate) fn is_expected(&self) -> bool {
         match self {
             Self::Api { source, .. } => is_conflict(source) || is_not_found(source),
@@ -40,9 +46,11 @@ impl Error {
     }
 }
 
-/// Adds the action to a client's error.
+/// An extension trait that adds the attempted action to an error of the API client, as
+/// `anyhow::Context` does.
 pub(crate) trait Doing<T> {
-    /// Names the action, lazily: the text is only built for a failure.
+    /// Converts an error of the API client into [`Error::Api`]. `describe_action` returns a text
+    /// such as `create pod shop/web-`, and is called only if the request has failed.
     fn doing(self, describe_action: impl FnOnce() -> String) -> Result<T, Error>;
 }
 
@@ -52,7 +60,7 @@ impl<T> Doing<T> for Result<T, kube::Error> {
     }
 }
 
-/// The object, or `None` when it is gone.
+/// Converts a 404 (Not Found) error into `Ok(None)`, and a successful result into `Ok(Some(_))`.
 pub(crate) fn ignore_not_found<T>(
     result: Result<T, kube::Error>,
 ) -> Result<Option<T>, kube::Error> {
@@ -63,9 +71,12 @@ pub(crate) fn ignore_not_found<T>(
     }
 }
 
-/// The object `name`, or `None` if the server says that this very object does not exist.
-/// A 404 for a kind or version that is not served stays an error. Use it where the absence
-/// of one object is the reason to delete another.
+/// Converts a 404 error into `Ok(None)`, but only if the error says that the object `name` does not
+/// exist.
+///
+/// The API server also responds with 404 if it does not serve a kind or version, and such a
+/// response remains an error. Use this function where the absence of one object is the reason to
+/// delete another object.
 pub(crate) fn ignore_missing_object<T>(
     name: &str,
     result: Result<T, kube::Error>,
@@ -83,7 +94,8 @@ fn is_object_not_found(err: &kube::Error, name: &str) -> bool {
     status.code == 404 && status.details.as_ref().is_some_and(|details| details.name == name)
 }
 
-/// The object or its kind is not there.
+/// Returns whether the API server responded with 404, because the object or its kind does not
+/// exist.
 pub(crate) fn is_not_found(err: &kube::Error) -> bool {
     matches!(err, kube::Error::Api(status) if status.code == 404)
 }
@@ -92,7 +104,7 @@ pub(crate) fn is_already_exists(err: &kube::Error) -> bool {
     matches!(err, kube::Error::Api(status) if status.is_already_exists())
 }
 
-/// A precondition on uid or resourceVersion failed.
+/// Returns whether a write failed because the object's uid or `resourceVersion` did not match.
 pub(crate) fn is_conflict(err: &kube::Error) -> bool {
     matches!(err, kube::Error::Api(status) if status.is_conflict())
 }

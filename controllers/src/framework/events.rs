@@ -1,20 +1,23 @@
-//! Events that pure plans ask for. The client's recorder writes them.
+//! Describes Events that a controller has planned but not yet recorded.
+//!
+//! A `plan_*` function performs no I/O, so it cannot record an Event. It returns a `Notice`
+//! instead, and the controller then passes the notice to the client's `Recorder`.
 
 pub(crate) use skiff_client::{Recorder, Severity};
 
-/// An event that a plan asks for.
+/// An Event that a plan wants the controller to record.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Notice {
-    /// Its type.
+    /// The Event's type, which is `Normal` or `Warning`.
     pub(crate) severity: Severity,
-    /// The reason for programs, one word.
+    /// The Event's machine-readable reason, which is a single word.
     pub(crate) reason: &'static str,
-    /// The reason for people.
+    /// The Event's human-readable description.
     pub(crate) message: String,
 }
 
 impl Notice {
-    /// An event with this reason and message.
+    /// Creates the description of an Event with this type, reason and message.
     pub(crate) fn new(severity: Severity, reason: &'static str, message: String) -> Self {
         Self { severity, reason, message }
     }

@@ -1,16 +1,23 @@
-//! Expectations: the next pass for a key waits until the cache shows the writes of
-//! the last one.
+//! Expectations keep a controller from doing the same work twice.
 //!
-//! A pass that created three pods and reads the cache a moment later sees none of
-//! them and would create three more. So each pass records its writes: for creations
-//! and updates the revision in the server's answer, for deletions the uid.
-//! Revisions are one counter and the watch is ordered, so a cache at or past a
-//! revision has seen the write. A deleted object must be gone from the cache or
-//! have a deletion timestamp. The event that fulfils the last expectation queues
-//! the key again, so waiting costs nothing.
+//! A controller writes to the API server but reads from a cache, which shows each write only after
+//! a short delay. Suppose that a pass creates three pods. If the next pass runs a moment later, it
+//! sees none of these pods, and would create three more.
 //!
-//! Expectations expire, since the event may never come: another client can delete
-//! the object while the watch lists again.
+//! Each pass therefore records its writes, and the next pass for the same key waits until the cache
+//! shows them:
+//!
+//! - For a creation or an update, the pass records the revision in the API server's response. All
+//!   revisions come from one counter, and a watch delivers changes in order. So the cache shows the
+//!   write as soon as the cache has reached that revision.
+//! - For a deletion, the pass records the object's uid. The cache shows the deletion when the
+//!   object is missing or has a deletion timestamp.
+//!
+//! Waiting needs no polling, because the event that fulfils the last expectation queues the key
+//! again.
+//!
+//! Expectations expire, because the expected event may never arrive. For example, another client
+//! can delete the object while the watch is listing the objects again.
 
 use std::collections::{HashMap, HashSet};
 use std::hash::Hash;

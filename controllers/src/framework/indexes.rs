@@ -1,5 +1,10 @@
-//! Index terms of the cached EndpointSlices, volumes, attachments, Nodes and Secrets.
-//! Those of pods are in `pods`.
+//! Computes the index terms of cached EndpointSlices, volumes, attachments, Nodes and Secrets.
+//!
+//! A controller often needs a few related objects, such as the EndpointSlices of one Service.
+//! Scanning the whole cache for them would be slow. A cache therefore files each object under some
+//! strings, its *index terms*, and can look up all objects that have a given term.
+//!
+//! The index terms of pods are in the module `pods`.
 
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, Secret, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
@@ -9,74 +14,81 @@ use skiff_api::csi;
 use crate::framework::meta::{self, Key};
 use crate::framework::pods;
 
-/// Annotation of a VolumeAttachment: its volume's unique name, which outlasts the PersistentVolume.
+/// The annotation of a VolumeAttachment that contains the unique name of the attached volume. The
+/// annotation still identifies the volume after the PersistentVolume has been deleted.
 pub(crate) const ATTACHED_VOLUME_ANNOTATION: &str = "skiff.dev/volume";
 
-/// Label of an EndpointSlice: the service it belongs to.
+/// The label of an EndpointSlice that contains the name of the slice's Service.
 pub(crate) const SERVICE_NAME_LABEL: &str = "kubernetes.io/service-name";
 
-/// The index terms of a cached EndpointSlice.
+/// Returns the index terms of an EndpointSlice. The only term is the key of the slice's Service.
 pub(crate) fn slice_index_terms(slice: &EndpointSlice) -> Vec<String> {
     service_of(slice).iter().map(Key::to_string).collect()
 }
 
-/// Key of the service that an EndpointSlice belongs to.
+/// Returns the key of the Service that an EndpointSlice belongs to, or `None` if the slice has no
+/// label with a Service's name.
 pub(crate) fn service_of(slice: &EndpointSlice) -> Option<Key> {
     let service = meta::labels(&slice.metadata).get(SERVICE_NAME_LABEL)?;
     Some(Key::new(meta::namespace(&slice.metadata), service))
 }
 
-/// Whether a Service selects its pods by labels.
+/// Returns whether a Service has a non-empty label selector for its pods.
 pub(crate) fn has_selector(service: &Service) -> bool {
     let selector = service.spec.as_ref().and_then(|spec| spec.selector.as_ref());
     selector.is_some_and(|labels| !labels.is_empty())
 }
 
-/// Index term of the volumes that refer to a claim.
+/// Returns the index term that finds the PersistentVolumes whose `claimRef` refers to `claim`.
 pub(crate) fn claim_ref_term(claim: &Key) -> String {
     claim.to_string()
 }
 
-/// The index terms of a volume.
+/// Returns the index terms of a PersistentVolume: the claim that the volume refers to, and the
+/// unique name of a CSI volume.
 pub(crate) fn volume_index_terms(volume: &PersistentVolume) -> Vec<String> {
     let claim_term = claim_key(volume).map(|claim| claim_ref_term(&claim));
     let unique_name = csi_unique_name(volume);
     claim_term.into_iter().chain(unique_name).collect()
 }
 
-/// The unique name of a CSI volume.
+/// Returns the name under which a Node's status lists a CSI volume. Returns `None` if the volume is
+/// not a CSI volume.
 pub(crate) fn csi_unique_name(volume: &PersistentVolume) -> Option<String> {
     let source = csi::source(volume)?;
     Some(csi::unique_name(&source.driver, &source.volume_handle))
 }
 
-/// The index terms of an attachment: those of its volume, and its node.
+/// Returns the index terms of a VolumeAttachment: the names of its volume, and a term for its node.
 pub(crate) fn attachment_index_terms(attachment: &VolumeAttachment) -> Vec<String> {
     let volume_names = attachment_volume_names(attachment);
     let node_term = pods::node_term(&attachment.spec.node_name);
     [volume_names, vec![node_term]].concat()
 }
 
-/// The name of an attachment's PersistentVolume, and its unique name.
+/// Returns the names by which a VolumeAttachment refers to its volume: the name of the
+/// PersistentVolume, and the volume's unique name. Either name may be missing.
 pub(crate) fn attachment_volume_names(attachment: &VolumeAttachment) -> Vec<String> {
     let volume_name = attachment.spec.source.persistent_volume_name.as_deref();
     let unique_name = meta::annotation(&attachment.metadata, ATTACHED_VOLUME_ANNOTATION);
     volume_name.into_iter().chain(unique_name).map(str::to_owned).collect()
 }
 
-/// The index terms of a Node: the unique names in `volumesAttached`.
+/// Returns the unique names of the volumes in a Node's `status.volumesAttached`. These names are
+/// the Node's index terms.
 pub(crate) fn attached_volumes(node: &Node) -> Vec<String> {
     let volumes = node.status.iter().flat_map(|status| status.volumes_attached.iter().flatten());
     volumes.map(|volume| volume.name.clone()).collect()
 }
 
-/// The claim that the volume refers to.
+/// Returns the key of the claim in the volume's `claimRef`, or `None` if the volume refers to no
+/// claim.
 pub(crate) fn claim_key(volume: &PersistentVolume) -> Option<Key> {
     let reference = volume.spec.as_ref()?.claim_ref.as_ref()?;
     Some(Key::new(reference.namespace.as_deref()?, reference.name.as_deref()?))
 }
 
-/// The ServiceAccount that a token Secret names.
+/// Returns the key of the ServiceAccount that a token Secret belongs to.
 pub(crate) fn service_account_key(secret: &Secret) -> Key {
     let name = meta::annotation(&secret.metadata, "kubernetes.io/service-account.name");
     Key::new(meta::namespace(&secret.metadata), name.unwrap_or_default())

@@ -1,4 +1,7 @@
-//! Work queue metrics under upstream's names, in the process's default registry.
+//! The Prometheus metrics of the controllers' work queues.
+//!
+//! The metrics show whether a controller keeps up with its work. They have the same names as in
+//! Kubernetes, and are registered in the process's default registry.
 
 use std::sync::LazyLock;
 
@@ -7,17 +10,23 @@ use prometheus::{
     register_histogram_vec, register_int_counter_vec, register_int_gauge_vec,
 };
 
+/// The metrics of one controller's work queue.
 #[derive(Clone)]
 pub(crate) struct QueueMetrics {
+    /// The number of keys that are ready for a pass.
     pub(crate) depth: IntGauge,
+    /// The number of times that a key has become ready for a pass.
     pub(crate) adds: IntCounter,
+    /// The number of passes that have failed.
     pub(crate) retries: IntCounter,
+    /// The seconds that a ready key waited until its pass began.
     pub(crate) queue_duration: Histogram,
+    /// The seconds that a pass took.
     pub(crate) work_duration: Histogram,
 }
 
 impl QueueMetrics {
-    /// The series of the controller `name`.
+    /// Returns the metrics of the controller `name`. The first call registers the metric families.
     pub(crate) fn for_controller(name: &str) -> anyhow::Result<Self> {
         static FAMILIES: LazyLock<prometheus::Result<MetricFamilies>> =
             LazyLock::new(MetricFamilies::register);
@@ -32,6 +41,7 @@ impl QueueMetrics {
     }
 }
 
+/// The work queue metrics of all controllers. Each family has one time series for each controller.
 struct MetricFamilies {
     depth: IntGaugeVec,
     adds: IntCounterVec,

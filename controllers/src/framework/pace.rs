@@ -1,9 +1,11 @@
-//! Rate limit for the passes of one key.
+//! A rate limit for the passes of one key.
 //!
-//! A successful pass needs no pause, so two clients that undo each other's writes
-//! would keep each other busy for ever. A key may run a burst of passes, which
-//! covers every ordinary change, and then 20 a second. A key that stays at the
-//! limit for 10 seconds is logged.
+//! After a successful pass, the next pass for the same key may start at once. If two clients keep
+//! undoing each other's writes, they would therefore keep each other busy forever.
+//!
+//! The rate limit works like a token bucket. A key may run a burst of 100 passes without a pause,
+//! which is enough for every ordinary change. After the burst, the key gets 20 passes per second.
+//! If a key stays at this limit for 10 seconds, the runner logs a warning.
 
 use std::time::Duration;
 

@@ -1,7 +1,11 @@
-//! Pods as the controllers see them: cache index, replica counts, availability,
-//! and new pods from templates. Pure.
+//! Helpers for the controllers that work with pods.
 //!
-//! `skiff_api::pod` has the questions that other components ask as well.
+//! Many controllers have the same questions: which pods belong to an owner, which pods count as
+//! replicas, and which pods are available? This file answers these questions in one place. It also
+//! defines the index terms of the pod cache, and builds new pods from templates. No function here
+//! performs I/O.
+//!
+//! The helpers that other components need too are in `skiff_api::pod`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,27 +21,32 @@ use skiff_api::volume::claim_name;
 use crate::framework::cache::Cache;
 use crate::framework::meta;
 
-/// Index term of the objects that `owner` controls.
+/// Returns the index term that finds the objects that `owner` controls.
 pub(crate) fn controlled_by_term(owner: &ObjectMeta) -> String {
     controller_uid_term(meta::namespace(owner), meta::uid(owner))
 }
 
-/// Anybody can write any uid into a reference, so it counts only in its own namespace.
+/// Returns the index term that finds the objects in `namespace` whose controller has this uid.
+///
+/// The term includes the namespace, because a user of another namespace could write any uid into an
+/// owner reference.
 fn controller_uid_term(namespace: &str, uid: &str) -> String {
     format!("controller/{namespace}/{uid}")
 }
 
-/// Index term of a namespace's pods without a controller.
+/// Returns the index term that finds the objects in `namespace` that have no controller.
 pub(crate) fn orphans_term(namespace: &str) -> String {
     format!("orphan/{namespace}")
 }
 
-/// Index term of the pods bound to `node`; empty for unscheduled pods.
+/// Returns the index term that finds the pods that are bound to `node`. With an empty node name,
+/// the term finds the unscheduled pods.
 pub(crate) fn node_term(node: &str) -> String {
     format!("node/{node}")
 }
 
-/// Index term of an object by its controller, or by its namespace when it has none.
+/// Returns the index term under which an object is filed: the term of its controller, or the term
+/// of its namespace's orphans if the object has no controller.
 pub(crate) fn owner_term(meta: &ObjectMeta) -> String {
     match meta::controller_of(meta) {
         Some(owner) => controller_uid_term(meta::namespace(meta), &owner.uid),
@@ -45,7 +54,7 @@ pub(crate) fn owner_term(meta: &ObjectMeta) -> String {
     }
 }
 
-/// The index terms of a cached pod.
+/// Returns all index terms under which the cache files a pod.
 pub(crate) fn index_terms(pod: &Pod) -> Vec<String> {
     let mut terms = vec![owner_term(&pod.metadata), node_term(node_name(pod))];
     for claim in claim_keys(pod) {
@@ -57,16 +66,18 @@ pub(crate) fn index_terms(pod: &Pod) -> Vec<String> {
     terms
 }
 
-/// Index term of the pods that have succeeded or failed.
+/// The index term that finds the pods that have succeeded or failed.
 pub(crate) const TERMINAL_PODS_TERM: &str = "ended";
 
-/// Index term of the pods that use a claim.
+/// Returns the index term that finds the pods that use `claim`.
 pub(crate) fn claim_user_term(claim: &meta::Key) -> String {
     format!("claim/{claim}")
 }
 
-/// The claims that a pod uses, none before it has a node: the agent does not start a
-/// pod whose claim is being deleted.
+/// Returns the keys of the PersistentVolumeClaims that a pod uses.
+///
+/// A pod without a node counts as using no claims, so it does not delay the deletion of a claim.
+/// This is safe, because the agent does not start a pod whose claim is being deleted.
 pub(crate) fn claim_keys(pod: &Pod) -> impl Iterator<Item = meta::Key> {
     let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
     let namespace = meta::namespace(&pod.metadata);
@@ -80,7 +91,7 @@ pub(crate) fn claim_keys(pod: &Pod) -> impl Iterator<Item = meta::Key> {
     })
 }
 
-/// Drops the fields that only the kubelet reads.
+/// Removes the fields that only the agent needs from a pod before it is cached, to save memory.
 pub(crate) fn strip_unused_fields(pod: &mut Pod) {
     let Some(spec) = &mut pod.spec else { return };
 
@@ -117,8 +128,11 @@ pub(crate) fn strip_unused_fields(pod: &mut Pod) {
     }
 }
 
-/// The ports that the pod's node forwards to it from the network. They have no socket, so reserving
-/// them would succeed.
+/// Returns the number and protocol of each `hostPort` that the pod's node forwards from the network
+/// to the pod.
+///
+/// The node forwards these ports without opening a socket. An attempt to reserve such a port would
+/// therefore succeed, although the port is in use.
 pub(crate) fn host_ports(pod: &Pod) -> impl Iterator<Item = (i32, &str)> {
     // The node forwards no ports to a pod that uses the host's network or has finished.
     let spec = pod.spec.iter().filter(|spec| spec.host_network != Some(true) && !is_terminal(pod));
@@ -147,26 +161,28 @@ fn has_loopback_host_ip(port: &ContainerPort) -> bool {
     host_ip.parse::<std::net::IpAddr>().is_ok_and(|address| address.is_loopback())
 }
 
-/// The live pods that count for or might be adopted by the controller `uid`.
+/// Returns the cached pods that the owner with this uid controls, and the orphans in `namespace`,
+/// which the owner might adopt.
 pub(crate) fn owned_or_orphaned(pods: &Cache<Pod>, namespace: &str, uid: &str) -> Vec<Arc<Pod>> {
     let owned = controller_uid_term(namespace, uid);
     let orphaned = orphans_term(namespace);
     pods.by_index_terms(&[&owned, &orphaned])
 }
 
-/// Whether the pod of this uid is among `pods` and not being deleted.
+/// Returns whether `pods` contains a pod with this uid that is not terminating.
 pub(crate) fn has_non_terminating_pod(pods: &[Arc<Pod>], uid: &str) -> bool {
     pods.iter().any(|pod| meta::uid(&pod.metadata) == uid && !meta::is_deleting(&pod.metadata))
 }
 
-/// Whether the pod counts towards a replica count: it runs or will run, and is not
-/// being deleted. A pod being deleted is replaced at once, not after its grace
+/// Returns whether the pod counts as a replica, which means that it has not finished and is not
+/// terminating. A terminating pod is therefore replaced at once, and not only after its grace
 /// period.
 pub(crate) fn is_active(pod: &Pod) -> bool {
     !is_terminal(pod) && !meta::is_deleting(&pod.metadata)
 }
 
-/// Time since which the pod is ready.
+/// Returns the time at which the pod became ready. Returns `None` if the pod is not ready, or if
+/// its `Ready` condition has no timestamp.
 pub(crate) fn ready_since(pod: &Pod) -> Option<Timestamp> {
     let ready = condition(pod, "Ready")?;
     if ready.status != "True" {
@@ -175,18 +191,20 @@ pub(crate) fn ready_since(pod: &Pod) -> Option<Timestamp> {
     ready.last_transition_time.as_ref().map(|time| time.0)
 }
 
-/// A pod's availability: ready for at least `minReadySeconds`.
+/// Tells whether a pod is available, which means that it has been ready for at least
+/// `minReadySeconds`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Availability {
-    /// It has been ready for long enough.
+    /// The pod has been ready for at least `minReadySeconds`.
     Available,
-    /// It is ready, and will be available after this long if it stays so.
+    /// The pod is ready. It becomes available after this time, if it stays ready.
     In(Duration),
-    /// It is not ready.
+    /// The pod is not ready.
     Unready,
 }
 
-/// The pod's availability at `now`.
+/// Returns the pod's availability at the time `now`. `min_ready` is the workload's
+/// `minReadySeconds`.
 pub(crate) fn availability(pod: &Pod, min_ready: Duration, now: Timestamp) -> Availability {
     if !is_ready(pod) {
         return Availability::Unready;
@@ -204,7 +222,7 @@ pub(crate) fn availability(pod: &Pod, min_ready: Duration, now: Timestamp) -> Av
     if remaining.is_zero() { Availability::Available } else { Availability::In(remaining) }
 }
 
-/// The statuses of the pod's sidecars.
+/// Returns the statuses of the pod's sidecars, which are the init containers that keep running.
 pub(crate) fn sidecar_statuses(pod: &Pod) -> impl Iterator<Item = &ContainerStatus> {
     let init_statuses =
         pod.status.iter().flat_map(|status| status.init_container_statuses.iter().flatten());
@@ -216,7 +234,8 @@ pub(crate) fn sidecar_statuses(pod: &Pod) -> impl Iterator<Item = &ContainerStat
     })
 }
 
-/// The most restarts of any main container of the pod, and of any sidecar.
+/// Returns two numbers: the highest restart count among the pod's main containers, and the highest
+/// restart count among its sidecars.
 pub(crate) fn max_restart_counts(pod: &Pod) -> [i32; 2] {
     let main_statuses =
         pod.status.iter().flat_map(|status| status.container_statuses.iter().flatten());
@@ -225,8 +244,8 @@ pub(crate) fn max_restart_counts(pod: &Pod) -> [i32; 2] {
     [main_restarts.unwrap_or(0), sidecar_restarts.unwrap_or(0)]
 }
 
-/// A new pod made from `template` and controlled by `owner`. The server
-/// completes the name.
+/// Builds a new pod from `template`, with `owner` as its controller. The pod has only a
+/// `generateName`, to which the API server appends a random suffix.
 pub(crate) fn from_template(
     template: &PodTemplateSpec,
     namespace: &str,

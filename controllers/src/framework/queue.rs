@@ -1,14 +1,26 @@
-//! Work queue: the keys that need a pass.
+//! The work queue, which contains the keys of the objects that need a pass.
 //!
-//! A key is queued at most once. While its pass runs it is not handed out again;
-//! adding it meanwhile leads to one more pass. Keys may be due later, and a
-//! failing key comes back after a delay that doubles. A change shortens
-//! the delay, because it may fix the error, but only to a second, because the
-//! failing pass may have made it. Keys that are queued without end are slowed
-//! down (`pace`). Nothing polls: the queue sleeps until the next key is due.
+//! Objects can change faster than a controller can reconcile them. One pass for each change would
+//! waste work, and two passes for the same object at the same time would disturb each other.
+//! Changes therefore only add the object's key to a queue, which follows two rules:
 //!
-//! Many delays end at a time of the wall clock: schedules, deadlines, expiry. When that
-//! clock jumps, every delayed key gets a pass, which computes its delay again.
+//! - A key is in the queue at most once, so many changes lead to a single pass.
+//! - The queue does not return a key while the key's pass is running. If the key is added during
+//!   its pass, one more pass follows.
+//!
+//! A key can also be delayed, for three reasons:
+//!
+//! - The controller has requested a pass at a later time.
+//! - The key's last pass has failed. This back-off doubles with each failure. A change of the
+//!   object shortens the back-off, because the change may fix the error. But the key still waits
+//!   for up to a second, because the failed pass may have caused the change itself.
+//! - The key is added again and again without end, and has reached the rate limit in `pace`.
+//!
+//! The queue does not poll. It sleeps until a key is added or the next delayed key is due.
+//!
+//! Controllers compute many delays from the wall clock, for example for schedules, deadlines and
+//! expiry times. If the wall clock jumps, these delays are wrong. Every delayed key then gets a
+//! pass, which computes the delay again.
 
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use std::marker::PhantomData;
@@ -417,7 +429,7 @@ impl RateLimits {
 mod tests {
     use super::*;
 
-    /// The runner's side of the queue with typed keys, for the tests of all controllers.
+    /// The tests of all controllers use these methods to act as the runner, with typed keys.
     impl<K: QueueKey + Clone> Queue<K> {
         pub(crate) async fn next(&self) -> K {
             self.untyped.next().await.downcast::<K>().clone()
@@ -440,7 +452,7 @@ mod tests {
         }
     }
 
-    /// Takes what is ready without waiting.
+    /// Takes the next ready key without waiting. Returns `None` if no key is ready.
     async fn take_ready_key(queue: &Queue<&'static str>) -> Option<&'static str> {
         tokio::time::timeout(Duration::ZERO, queue.next()).await.ok()
     }

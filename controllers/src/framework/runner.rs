@@ -1,9 +1,14 @@
-//! Runner: turns queued keys into passes.
+//! The runner, which takes keys from a controller's work queue and runs a pass for each key.
 //!
-//! A controller implements `pass`: read the caches, compare, write. The runner
-//! adds what all of them share: several keys at once but one pass per key,
-//! back-off after errors and panics, a later pass on request, a rate limit for
-//! endless passes, and a tracing span that names the object.
+//! A controller implements only `Controller::pass`, which reads the caches, compares the desired
+//! and the observed state, and writes the difference. Every controller needs the same loop around
+//! this method, and the runner provides that loop:
+//!
+//! - It runs the passes of several keys concurrently, but never two passes of the same key.
+//! - It retries a pass after an error or a panic, with a back-off.
+//! - It schedules a later pass if the controller requests one.
+//! - It warns if the passes of a key repeat without end. The queue slows such passes down.
+//! - It runs each pass in a tracing span that contains the controller's name and the key.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -21,16 +26,17 @@ use crate::framework::error::{Error, chain};
 use crate::framework::metrics::QueueMetrics;
 use crate::framework::queue::{Queue, UntypedQueue};
 
-/// Passes of one controller that may run at once. Each mostly waits for the
-/// API server, which batches their writes into one disk sync.
+/// The maximum number of passes that one controller runs concurrently. A pass mostly waits for the
+/// API server, which can save the writes of many passes with one disk sync.
 const MAX_CONCURRENT_PASSES: usize = 16;
 
-/// When the object needs its next pass, unless a change queues one earlier.
+/// The result of a successful pass. It tells the runner when the key needs its next pass.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Next {
-    /// When something changes.
+    /// The key needs another pass only when a watched object changes.
     OnChange,
-    /// After this time: something changes without an event.
+    /// The key needs another pass after this time, even if no object changes. A change can still
+    /// cause an earlier pass.
     After(Duration),
 }
 
@@ -43,14 +49,16 @@ impl From<Option<Duration>> for Next {
     }
 }
 
-/// A controller: reconciles one key at a time.
+/// A controller, which makes the observed state of some objects match their desired state.
 pub(crate) trait Controller: Send + Sync + 'static {
-    /// Names the subject of a pass, usually an object.
+    /// The type that identifies what one pass reconciles. It is usually an object's namespace and
+    /// name.
     type Key: QueueKey;
-    /// Its name in logs.
+    /// The controller's name in logs and metrics.
     const NAME: &'static str;
 
-    /// Compares desired and observed state for `key` and makes them equal.
+    /// Runs one pass, which reconciles `key`: it compares the desired and the observed state, and
+    /// acts on the difference. If the pass fails, the runner retries it after a back-off.
     fn pass(&self, key: &Self::Key) -> impl Future<Output = Result<Next, Error>> + Send;
 }
 

@@ -1,6 +1,10 @@
-//! Triggers: the changes in the caches that queue a key for a pass.
+//! Triggers, which decide which keys need a pass when a cached object changes.
 //!
-//! A controller names its triggers in its constructor, with the words of
+//! A controller must react to more than its own objects. For example, a ReplicaSet needs a pass
+//! when one of its pods is deleted. A trigger subscribes to a cache, maps each changed object to
+//! the affected keys, and adds these keys to the controller's work queue.
+//!
+//! A controller registers its triggers in its constructor. The methods use the vocabulary of
 //! `kube`'s runtime:
 //!
 //! ```text
@@ -9,7 +13,8 @@
 //! queue.watches(&caches.pods, |old, new| keys);    // anything else
 //! ```
 //!
-//! Triggers have to be set before the caches start, or the first list is missed.
+//! Register all triggers before the caches start. Otherwise the triggers miss the objects of the
+//! first list.
 
 use std::sync::Arc;
 
@@ -21,8 +26,11 @@ use crate::framework::meta::{self, Key};
 use crate::framework::queue::Queue;
 
 impl<K: QueueKey> Queue<K> {
-    /// Queues what `affected_keys` returns for each change in `cache`. It gets the object
-    /// before and after the change, and must not block.
+    /// Registers a trigger that queues the keys that `affected_keys` returns for each change in
+    /// `cache`.
+    ///
+    /// `affected_keys` receives the object before and after the change. The old object is `None`
+    /// for a creation, and the new object is `None` for a deletion. The function must not block.
     pub(crate) fn watches<T, I>(
         &self,
         cache: &Cache<T>,
@@ -41,7 +49,7 @@ impl<K: QueueKey> Queue<K> {
 }
 
 impl Queue<Key> {
-    /// Queues each object of `cache` that changes.
+    /// Registers a trigger that queues the key of each object in `cache` when that object changes.
     pub(crate) fn reconciles<T>(&self, cache: &Cache<T>)
     where
         T: Resource + Clone + Send + Sync + 'static,
@@ -49,8 +57,9 @@ impl Queue<Key> {
         self.watches(cache, |old, new| new.or(old).map(|object| Key::of(object.meta())));
     }
 
-    /// Queues the controller of each object of `cache` that changes, if it is of
-    /// kind `O`. An object that changes hands concerns both controllers.
+    /// Registers a trigger that queues the controlling owner of each changed object in `cache`, if
+    /// that owner is of kind `O`. If an object gets a different owner, both the old and the new
+    /// owner are queued.
     pub(crate) fn owns<O: Resource<DynamicType = ()>>(
         &self,
         cache: &Cache<impl Resource + Clone + Send + Sync + 'static>,
@@ -62,8 +71,8 @@ impl Queue<Key> {
         });
     }
 
-    /// Queues the `owners` that may adopt a changed object of `cache`: those that
-    /// select it while it has no controller.
+    /// Registers a trigger for adoption. When an object in `cache` changes and has no controller
+    /// before or after the change, the trigger queues the `owners` that select the object.
     pub(crate) fn adopts<O, T>(
         &self,
         cache: &Cache<T>,
@@ -83,8 +92,8 @@ impl Queue<Key> {
     }
 }
 
-/// Keys of the objects of `cache` that select a changed object of their
-/// namespace, as it was or as it is.
+/// Returns the keys of the objects in `cache` that select a changed object, either in its `old` or
+/// in its `new` state. Only the objects in the changed object's namespace are considered.
 pub(crate) fn keys_of_selecting_objects<O, T>(
     cache: &Cache<O>,
     old: Option<&Arc<T>>,
@@ -119,7 +128,7 @@ mod tests {
     use crate::framework::cache::CacheOptions;
     use crate::testing;
 
-    /// The keys that wait in the queue.
+    /// Takes all ready keys from the queue, and returns their names.
     async fn take_queued_names(queue: &Queue<Key>) -> Vec<String> {
         let mut keys = Vec::new();
         while let Ok(key) = tokio::time::timeout(Duration::ZERO, queue.next()).await {

@@ -1,8 +1,9 @@
-//! Graph of owners and dependents, which plans deletions. Pure.
+//! The graph of owners and dependents, from which the garbage collector plans deletions. This file
+//! does no I/O.
 //!
-//! It has a node per object and an edge per owner reference. Edges may lead to owners
-//! that are not in the graph. The caller finds out whether those exist, and passes
-//! the `Verdict`s to `plan`.
+//! The graph has one node for each object, and one edge for each owner reference. An edge may lead
+//! to an owner that is not in the graph. The caller finds out whether such owners exist, and passes
+//! each `OwnerState` to `plan_action`.
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
@@ -11,49 +12,53 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference}
 
 use crate::framework::meta;
 
-/// Finalizer of an object that is deleted after its dependents.
+/// The finalizer of an object that must be deleted after its dependents.
 pub(crate) const FOREGROUND: &str = "foregroundDeletion";
-/// Finalizer of an object whose dependents stay.
+/// The finalizer of an object whose dependents must be kept when the object is deleted.
 pub(crate) const ORPHAN: &str = "orphan";
 
-/// Number of owners whose deletion with the policy `Orphan` is remembered.
+/// The number of owners for which the graph remembers that they were deleted with the policy
+/// `Orphan`.
 const ORPHANINGS_KEPT: usize = 1000;
 
 pub(crate) type Uid = Arc<str>;
 
-/// Group and kind, shared by all objects of a kind.
+/// An API group and a kind. All objects of the kind share one value.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub(crate) struct GroupKind {
     /// API group, empty for the core group.
     pub(crate) group: String,
-    /// Such as `Pod`.
+    /// The kind's name, such as `Pod`.
     pub(crate) kind: String,
 }
 
 impl GroupKind {
-    /// Whether the `kind` of a reference means this one. Kubernetes accepts lower case too.
+    /// Returns true if `kind`, from an owner reference, refers to this kind. As in Kubernetes, the
+    /// name may also be in lower case.
     pub(crate) fn matches_kind_name(&self, kind: &str) -> bool {
         self.kind == kind || self.kind.to_ascii_lowercase() == kind
     }
 }
 
-/// The metadata of an object that the collector needs.
+/// The part of an object's metadata that the garbage collector needs.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct TrackedObject {
     pub(crate) kind: Arc<GroupKind>,
-    /// Empty for a cluster-scoped object.
+    /// The object's namespace. It is empty for a cluster-scoped object.
     pub(crate) namespace: String,
     pub(crate) name: String,
     pub(crate) owners: Vec<OwnerReference>,
     pub(crate) deleting: bool,
-    /// Whether its dependents are deleted first.
+    /// True if the object has the finalizer `foregroundDeletion`, so that its dependents are
+    /// deleted first.
     pub(crate) foreground: bool,
-    /// Whether its dependents stay without it.
+    /// True if the object has the finalizer `orphan`, so that its dependents are kept when it is
+    /// deleted.
     pub(crate) orphans: bool,
 }
 
 impl TrackedObject {
-    /// The object of this kind with these metadata.
+    /// Extracts the fields that the garbage collector needs from an object's metadata.
     pub(crate) fn from_metadata(kind: &Arc<GroupKind>, meta: &ObjectMeta) -> Self {
         Self {
             kind: Arc::clone(kind),
@@ -66,20 +71,21 @@ impl TrackedObject {
         }
     }
 
-    /// Whether its deletion waits for its dependents.
+    /// Returns true if the object is terminating and waits until its dependents are deleted.
     fn awaits_dependents(&self) -> bool {
         self.deleting && self.foreground
     }
 
-    /// Whether `owner`, a reference of `dependent` with this object's uid, is valid. An
-    /// object in another namespace is no owner, whatever its uid.
+    /// Returns true if `owner`, an owner reference of `dependent` that has this object's uid,
+    /// really refers to this object. An object in another namespace is never an owner, even if the
+    /// uid matches.
     fn can_own(&self, dependent: &Self, owner: &OwnerReference) -> bool {
         self.name == owner.name
             && self.kind.matches_kind_name(&owner.kind)
             && (self.namespace.is_empty() || self.namespace == dependent.namespace)
     }
 
-    /// Whether it blocks the deletion of the owner of this uid.
+    /// Returns true if this object blocks the foreground deletion of `owner`, whose uid is `uid`.
     fn blocks_deletion_of(&self, uid: &str, owner: &Self) -> bool {
         let mut references = self.owners.iter().filter(|reference| reference.uid == uid);
         references.any(|reference| {
@@ -88,20 +94,21 @@ impl TrackedObject {
     }
 }
 
-/// All objects and their dependents.
+/// All objects that the garbage collector knows, and the dependents of each owner.
 #[derive(Debug, Default)]
 pub(crate) struct OwnerGraph {
     objects: HashMap<Uid, TrackedObject>,
     dependents: HashMap<Uid, BTreeSet<Uid>>,
-    /// Owners whose deletion a watch has shown, as long as they have dependents.
+    /// The owners whose deletion a watch has shown. Each is kept for as long as it has dependents.
     deleted: HashMap<Uid, TrackedObject>,
-    /// The last owners that were deleted without their dependents, some of which a watch
-    /// may show only later.
+    /// The most recent owners that were deleted with the policy `Orphan`. A watch may show some of
+    /// their dependents only later, and those dependents must be kept too.
     orphaning: VecDeque<Uid>,
 }
 
 impl OwnerGraph {
-    /// Adds or updates an object. Returns the objects that need a pass.
+    /// Adds or updates an object. Returns the uids of the objects that need a pass because of this
+    /// change.
     pub(crate) fn insert_or_update(&mut self, uid: Uid, object: TrackedObject) -> Vec<Uid> {
         self.deleted.remove(&uid);
         let old = self.objects.insert(Arc::clone(&uid), object.clone());
@@ -118,7 +125,8 @@ impl OwnerGraph {
                 .insert(Arc::clone(&uid));
         }
         let mut needs_pass = Vec::new();
-        // This may have been the last dependent that blocked its owner.
+        // This object may have been the last dependent that blocked an owner's deletion, so check
+        // the waiting owners again.
         needs_pass.extend(
             old_owners
                 .iter()
@@ -127,7 +135,8 @@ impl OwnerGraph {
         );
         let has_finalizer_to_handle = object.deleting && (object.foreground || object.orphans);
         let owners_changed = old.as_ref().is_none_or(|old| old.owners != object.owners);
-        // A second deletion may change the policy.
+        // Any change counts, not only the start of the deletion, because a second delete request
+        // may change the propagation policy.
         let deletion_changed = has_finalizer_to_handle && old.as_ref() != Some(&object);
         if deletion_changed || (owners_changed && !object.owners.is_empty()) {
             needs_pass.push(uid);
@@ -135,8 +144,8 @@ impl OwnerGraph {
         needs_pass
     }
 
-    /// Removes a deleted object. Returns the objects that need a pass: its dependents,
-    /// and the owners that waited for it.
+    /// Removes an object that was deleted. Returns the uids of the objects that need a pass: the
+    /// object's dependents, and the owners that were waiting for its deletion.
     pub(crate) fn remove(&mut self, uid: &str) -> Vec<Uid> {
         if let Some(owner) = self.objects.get(uid).filter(|_| self.dependents.contains_key(uid)) {
             self.deleted.insert(uid.into(), owner.clone());
@@ -144,21 +153,23 @@ impl OwnerGraph {
         self.remove_and_unlink(uid)
     }
 
-    /// Removes the objects of a kind without taking them for deleted. Returns the objects
-    /// that need a pass.
+    /// Removes all objects of a kind from the graph, without treating them as deleted. Returns the
+    /// uids of the objects that need a pass.
     pub(crate) fn forget_kind(&mut self, kind: &GroupKind) -> Vec<Uid> {
         let of_kind = self.objects.iter().filter(|(_, object)| *object.kind == *kind);
         let uids: Vec<Uid> = of_kind.map(|(uid, _)| Arc::clone(uid)).collect();
         uids.iter().flat_map(|uid| self.remove_and_unlink(uid)).collect()
     }
 
-    /// Notes that the dependents of this owner stay without it.
+    /// Records that the owner `uid` is being deleted with the policy `Orphan`, so that its
+    /// dependents are kept.
     pub(crate) fn note_orphaning(&mut self, uid: &str) {
         self.orphaning.push_front(uid.into());
         self.orphaning.truncate(ORPHANINGS_KEPT);
     }
 
-    /// Whether a watch has shown the deletion of this owner.
+    /// Returns true if a watch has shown the deletion of the object to which the reference `owner`
+    /// refers.
     pub(crate) fn was_deleted(&self, object: &TrackedObject, owner: &OwnerReference) -> bool {
         self.deleted.get(owner.uid.as_str()).is_some_and(|known| known.can_own(object, owner))
     }
@@ -195,7 +206,7 @@ impl OwnerGraph {
         self.objects.get(uid)
     }
 
-    /// The objects that name `uid` as an owner.
+    /// Returns the objects that have an owner reference to `uid`.
     pub(crate) fn dependents(&self, uid: &str) -> impl Iterator<Item = (&Uid, &TrackedObject)> {
         self.dependents
             .get(uid)
@@ -204,8 +215,8 @@ impl OwnerGraph {
             .filter_map(|uid| self.objects.get_key_value(uid))
     }
 
-    /// The state of an owner according to the graph; `None` when the server has to be
-    /// asked.
+    /// Returns the state of an owner according to the graph. Returns `None` if the graph does not
+    /// contain the owner, so that the API server must be asked.
     pub(crate) fn owner_state(
         &self,
         object: &TrackedObject,
@@ -220,7 +231,8 @@ impl OwnerGraph {
         })
     }
 
-    /// Whether an object and all its owners stay, so that its pass would do nothing.
+    /// Returns true if a pass for the object would do nothing, because the object is not
+    /// terminating and all of its owners are `Alive`.
     pub(crate) fn needs_no_pass(&self, uid: &str) -> bool {
         self.get(uid).is_some_and(|object| {
             let is_alive = |owner| self.owner_state(object, owner) == Some(OwnerState::Alive);
@@ -228,7 +240,8 @@ impl OwnerGraph {
         })
     }
 
-    /// The action for an object, given the state of each of its owners.
+    /// Returns the action for an object. `owner_states` contains the state of each of the object's
+    /// owners, in the same order.
     pub(crate) fn plan_action(
         &self,
         uid: &str,
@@ -265,8 +278,9 @@ impl OwnerGraph {
         }
         let has_dependents = self.dependents(uid).next().is_some();
         if owners_in_state(OwnerState::AwaitingDependents).next().is_some() && has_dependents {
-            // The owner waits for this object, and this one for its dependents. If one
-            // of those waits already, this is a cycle: break it here.
+            // The owner waits for this object, and this object will wait for its own dependents. If
+            // one of those dependents is already waiting too, the objects may form a cycle. Break
+            // the cycle here.
             let cycle = self.dependents(uid).any(|(_, dependent)| dependent.awaits_dependents());
             return GcAction::Delete { policy: PropagationPolicy::Foreground, unblock: cycle };
         }
@@ -281,52 +295,56 @@ impl OwnerGraph {
     fn plan_foreground_deletion(&self, uid: &str, owner: &TrackedObject) -> GcAction {
         let is_blocked =
             self.dependents(uid).any(|(_, dependent)| dependent.blocks_deletion_of(uid, owner));
-        // Deleted objects that own each other would queue each other without end.
+        // Skip dependents that are already terminating. Otherwise terminating objects that own each
+        // other would queue each other forever.
         let living = self.dependents(uid).filter(|(_, dependent)| !dependent.deleting);
         let living = living.map(|(uid, _)| Arc::clone(uid)).collect();
         if is_blocked { GcAction::QueueDependents(living) } else { GcAction::Release(living) }
     }
 }
 
-/// State of an owner.
+/// The state of an object's owner, as far as it matters for garbage collection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum OwnerState {
-    /// It exists and stays.
+    /// The owner exists and is not waiting for its dependents to be deleted.
     Alive,
-    /// It is being deleted and waits for its dependents.
+    /// The owner is terminating, and waits for its dependents to be deleted.
     AwaitingDependents,
-    /// It does not exist.
+    /// The owner does not exist.
     Gone,
 }
 
-/// Propagation policy: the fate of the dependents of a deleted object.
+/// The propagation policy of a deletion, which decides what happens to the dependents of the
+/// deleted object.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum PropagationPolicy {
-    /// They stay.
+    /// The dependents are kept.
     Orphan,
-    /// They are deleted first.
+    /// The dependents are deleted before their owner.
     Foreground,
-    /// They are deleted afterwards.
+    /// The dependents are deleted after their owner.
     Background,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum GcAction {
     Nothing,
-    /// Remove it from the owners of these dependents, then remove the orphan
-    /// finalizer.
+    /// Remove the object from the owner references of these dependents, and then remove the
+    /// object's finalizer `orphan`.
     Orphan(Vec<Uid>),
-    /// Queue these dependents, for which it still waits.
+    /// The object's deletion is still blocked. Queue a pass for each of these dependents.
     QueueDependents(Vec<Uid>),
-    /// Remove the foreground finalizer, since nothing blocks it. These dependents are
-    /// deleted first, but not awaited.
+    /// Remove the object's foreground finalizer, because no dependent blocks its deletion. These
+    /// dependents are deleted first, but the object does not wait until they are gone.
     Release(Vec<Uid>),
-    /// Remove these owners: others remain, or one has orphaned it.
+    /// Remove the owner references with these uids from the object. The object is kept, because it
+    /// has another owner or because an owner has orphaned it.
     RemoveOwners(Vec<String>),
-    /// Delete it: no owner is left.
+    /// Delete the object, because it has no living owner left.
     Delete {
         policy: PropagationPolicy,
-        /// Whether it first stops blocking its owners, since they wait for each other.
+        /// If true, first set `blockOwnerDeletion` to false in the object's owner references,
+        /// because the object and its owners would wait for each other.
         unblock: bool,
     },
 }
@@ -367,7 +385,8 @@ mod tests {
         graph
     }
 
-    /// The plan for an object whose unknown owners do not exist.
+    /// Returns the action for the object `name`. Owners that are not in the graph are treated as
+    /// deleted.
     fn planned_action(graph: &OwnerGraph, name: &str) -> GcAction {
         let uid = format!("uid-{name}");
         let object = graph.get(&uid).unwrap();

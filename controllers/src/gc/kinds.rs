@@ -1,11 +1,13 @@
-//! Watches the metadata of every served kind for the collector's graph, and follows
-//! discovery as definitions and APIServices change.
+//! Watches the metadata of every kind that the API server serves, and keeps the garbage collector's
+//! graph up to date. API discovery is repeated whenever a CRD or an APIService changes.
 //!
-//! Watching every kind is cheap. Kinds that another controller watches come from its
-//! cache. For the others it requests only metadata and keeps only what the graph
-//! needs. An idle watch costs some kilobytes and one request in five minutes.
-//! Lookups on demand would not serve the collector's two finalizers, which need an
-//! object's dependents of every kind before it is deleted.
+//! Watching every kind is cheap. If another controller already watches a kind, its cache is reused.
+//! For the other kinds, only metadata is requested, and only the fields that the graph needs are
+//! kept. An idle watch costs a few kilobytes and one request every five minutes.
+//!
+//! Looking objects up on demand would not be enough. To handle the finalizers `orphan` and
+//! `foregroundDeletion`, the collector must know an object's dependents of every kind before the
+//! object is deleted.
 
 use std::collections::HashMap;
 use std::convert::Infallible;
@@ -36,9 +38,10 @@ use crate::framework::meta;
 use crate::framework::queue::Queue;
 use crate::resource_quota::DeletionCallback;
 
-/// Time from a change to the next discovery. Definitions come by the dozen.
+/// The delay between a change and the next API discovery. CRDs are often installed in large
+/// batches, and one discovery should cover the whole batch.
 const DISCOVERY_DELAY: Duration = Duration::from_millis(500);
-/// Time until an aggregated API server that did not answer is asked again.
+/// The delay before discovery is repeated if an aggregated API server did not respond.
 const DISCOVERY_RETRY_DELAY: Duration = Duration::from_secs(30);
 /// Time for which the collector waits for the first list of a kind.
 const LIST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -46,28 +49,30 @@ const LIST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Metadata of an object of any kind.
 pub(super) type AnyObjectMetadata = PartialObjectMeta<DynamicObject>;
 
-/// The served kinds and their watches.
+/// Tracks the kinds that the API server serves, and runs a watch for each kind that needs one.
 pub(super) struct KindWatches {
     client: Client,
     graph: Arc<Mutex<OwnerGraph>>,
     queue: Queue<Uid>,
     deleted: DeletionCallback,
-    /// Kinds that come from the caches of other controllers.
+    /// The kinds that need no watch here, because their objects come from the caches of other
+    /// controllers.
     shared: Vec<GroupKind>,
-    /// Empty before the first discovery.
+    /// The kinds that API discovery has found. The map is empty before the first discovery.
     known: watch::Sender<HashMap<GroupKind, DiscoveredKind>>,
     outdated: Arc<Notify>,
-    /// The panic of a watch, which may have left the graph half changed.
+    /// Set if a watch has panicked. The panic may have left the graph in an inconsistent state.
     panicked: Arc<OnceLock<Panicked>>,
 }
 
 struct DiscoveredKind {
     served: ServedResource,
-    /// `None` if another controller watches the kind, or nobody.
+    /// The watch for this kind. It is `None` if another controller watches the kind, or if the kind
+    /// is not watched at all.
     watch: Option<MetadataWatch>,
 }
 
-/// Ends when it is dropped.
+/// A running watch of one kind's metadata. Dropping this value stops the watch.
 struct MetadataWatch {
     cache: Cache<AnyObjectMetadata>,
     awaited_until: Instant,
@@ -75,8 +80,8 @@ struct MetadataWatch {
 }
 
 impl KindWatches {
-    /// Subscribes to the caches of other controllers. Changes go into `graph`, and the
-    /// objects that they concern into `queue`.
+    /// Subscribes to the caches of other controllers. Each change is applied to `graph`, and the
+    /// objects that then need a pass are added to `queue`.
     pub(super) fn new(
         context: &Context,
         graph: &Arc<Mutex<OwnerGraph>>,
@@ -115,7 +120,8 @@ impl KindWatches {
         kinds
     }
 
-    /// Keeps the watches in line with discovery.
+    /// Repeats API discovery whenever it may be outdated, and starts and stops watches to match the
+    /// result. Never returns.
     pub(super) async fn follow_discovery(&self) -> Infallible {
         loop {
             if let Some(bug) = self.panicked.get() {
@@ -136,12 +142,14 @@ impl KindWatches {
         }
     }
 
-    /// Asks for a new discovery. An aggregated API server changes its kinds without an event.
+    /// Requests a new API discovery. This is needed because an aggregated API server can change its
+    /// kinds without any watch event.
     pub(super) fn discover_again(&self) {
         self.outdated.notify_one();
     }
 
-    /// The resource of a kind.
+    /// Returns the API resource of a kind. If the kind is unknown, requests a new discovery and
+    /// returns an error.
     pub(super) fn served_resource(&self, kind: &GroupKind) -> Result<ServedResource, Error> {
         let known = self.known.borrow();
         let mut in_group = known.iter().filter(|(candidate, _)| candidate.group == kind.group);
@@ -154,14 +162,15 @@ impl KindWatches {
         })
     }
 
-    /// Whether no list of this kind is outstanding.
+    /// Returns false if the kind's watch is still waiting for its first list, and true otherwise.
     pub(super) fn is_listed(&self, kind: &GroupKind) -> bool {
         let known = self.known.borrow();
         let watch = known.get(kind).and_then(|known| known.watch.as_ref());
         watch.is_none_or(|watch| watch.cache.is_synced())
     }
 
-    /// The kinds that are not listed yet, and in which an owner of `namespace` can have dependents.
+    /// Returns the kinds whose first list has not arrived yet, and that can contain dependents of
+    /// an owner in `namespace`.
     pub(super) fn unlisted_kinds(&self, namespace: &str) -> Vec<ServedResource> {
         let known = self.known.borrow();
         known
@@ -172,8 +181,8 @@ impl KindWatches {
             .collect()
     }
 
-    /// Waits until each kind is listed or has had its time. Before that, an object could
-    /// seem to have no dependents.
+    /// Waits until the first list of each kind has arrived or has timed out. Before that, an object
+    /// could wrongly seem to have no dependents.
     pub(super) async fn wait_until_listed(&self) {
         // The sender lives in `self`, so the wait cannot fail.
         let _ = self.known.subscribe().wait_for(|known| !known.is_empty()).await;
@@ -189,7 +198,7 @@ impl KindWatches {
         }
     }
 
-    /// Begins, moves and ends watches.
+    /// Starts, restarts and stops watches, so that they match the `discovered` kinds.
     fn update_watches(
         &self,
         known: &mut HashMap<GroupKind, DiscoveredKind>,
@@ -201,7 +210,8 @@ impl KindWatches {
             let kind = GroupKind { group: resource.group.clone(), kind: resource.kind.clone() };
             let watch = match before.remove(&kind) {
                 Some(old) if old.served == served => old.watch,
-                // In the same cache, the new version's list shows what was deleted meanwhile.
+                // Only the API version has changed. Keep the cache, so that the new version's list
+                // reveals which objects were deleted in the meantime.
                 Some(DiscoveredKind { served: old, watch: Some(watch) })
                     if old.resource.plural == resource.plural =>
                 {
@@ -225,19 +235,21 @@ impl KindWatches {
         }
     }
 
-    /// Takes a kind out of the graph. Its objects may exist and be served again.
+    /// Removes a kind's objects from the graph without treating them as deleted, because they may
+    /// still exist and be served again later.
     fn forget_kind(&self, kind: &GroupKind) {
         let needs_pass = self.graph.lock().forget_kind(kind);
         needs_pass.into_iter().for_each(|uid| self.queue.add(uid));
     }
 
-    /// Begins to watch a kind, if it needs that.
+    /// Starts a watch for a kind. Returns `None` if the kind needs no watch or cannot be watched.
     fn start_watch_if_needed(
         &self,
         kind: &GroupKind,
         served: &ServedResource,
     ) -> Option<MetadataWatch> {
-        // Events change too often to be worth a place in the graph, and expire by themselves.
+        // Events are not tracked in the graph, because they change very often and expire by
+        // themselves.
         let is_event = served.has_group_and_plural("", "events")
             || served.has_group_and_plural("events.k8s.io", "events");
         if self.shared.contains(kind) || !served.watchable || is_event {
@@ -254,8 +266,9 @@ impl KindWatches {
         Some(self.spawn_watch(cache, served))
     }
 
-    /// Watches the best version, and after each failed list the next one: the stored version
-    /// needs no conversion webhook.
+    /// Spawns the task that fills `cache`. The task watches the preferred API version, and moves on
+    /// to the next version after each failed list. One of them is the storage version, which works
+    /// without a conversion webhook.
     fn spawn_watch(
         &self,
         cache: Cache<AnyObjectMetadata>,
@@ -283,7 +296,7 @@ impl KindWatches {
         MetadataWatch { cache, awaited_until, _feed: AbortOnDropHandle::new(tokio::spawn(feed)) }
     }
 
-    /// Uses the cache of another controller for a kind.
+    /// Fills the graph from another controller's cache, so that this kind needs no second watch.
     fn use_shared_cache<K: Resource<DynamicType = ()> + Clone + Send + Sync + 'static>(
         &mut self,
         cache: &Cache<K>,
@@ -303,7 +316,8 @@ impl KindWatches {
             let new = new.map(|new| new.metadata());
             let mut graph = graph.lock();
             let mut needs_pass = Vec::new();
-            // Another object may have taken the name.
+            // The old object is gone if it was deleted, or if a new object with another uid has
+            // taken its name.
             let replaced = old.filter(|old| new.is_none_or(|new| new.uid != old.uid));
             if let Some(old) = replaced {
                 needs_pass.extend(graph.remove(meta::uid(old)));
@@ -323,7 +337,8 @@ impl KindWatches {
     }
 }
 
-/// A watch that ends with the error of its first failed list.
+/// Returns the stream of a watch. If a list request fails, the stream yields that error and then
+/// ends.
 fn watch_until_list_fails(
     api: Api<AnyObjectMetadata>,
 ) -> impl Stream<Item = watcher::Result<Event<AnyObjectMetadata>>> {
@@ -336,7 +351,7 @@ fn watch_until_list_fails(
     })
 }
 
-/// Drops the metadata that `Object::of` does not read.
+/// Drops the metadata that `TrackedObject::from_metadata` does not read, to save memory.
 fn strip_metadata(object: &mut AnyObjectMetadata) {
     let meta = &mut object.metadata;
     meta.annotations = None;

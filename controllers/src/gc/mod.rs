@@ -1,15 +1,17 @@
-//! Garbage collector: deletes objects whose owners are gone.
+//! Garbage collector, which deletes objects whose owners no longer exist.
 //!
-//! Reads the metadata of every object of every kind that can be listed and
-//! deleted. Deletes objects all of whose owners are gone, removes references
-//! to owners that are gone, and serves the finalizers `foregroundDeletion`
-//! (an object is deleted after its dependents) and `orphan` (its dependents stay).
+//! It reads the metadata of all objects of every kind that can be listed and deleted. It deletes an
+//! object when all of its owners are gone, and removes references to owners that are gone. It also
+//! handles two finalizers. With `foregroundDeletion`, an object is deleted after its dependents.
+//! With `orphan`, the object's dependents are kept.
 //!
-//! An owner that is missing in the graph may still exist: its event may be late, or its
-//! kind cannot be listed. An owner is gone only if the server says so of that object: by
-//! a 404 that names it, by another uid under its name, or by the event of its deletion.
+//! An owner that is missing from the graph may still exist, because its watch event may be late or
+//! its kind cannot be listed. An owner therefore counts as gone only if the API server confirms it
+//! for that very object. The confirmation is a 404 response that contains the owner's name, an
+//! object with the same name but another uid, or the watch event of the deletion.
 //!
-//! `kinds` fills the `graph`, which plans; this file acts.
+//! The module `kinds` fills the graph, the module `graph` plans the actions, and this file applies
+//! them.
 
 mod graph;
 mod kinds;
@@ -44,14 +46,17 @@ use crate::resource_quota::DeletionCallback;
 
 const COMPONENT: &str = "garbage-collector-controller";
 
-/// Time after which the server is asked again about a living owner that no watch shows.
+/// The interval at which the API server is asked again about an owner that exists but that no watch
+/// shows.
 const OWNER_RECHECK_INTERVAL: Duration = Duration::from_secs(15);
 
-/// Number of passes that may wait for an owner whose kind cannot be listed. Its conversion
-/// webhook may hang, and other garbage needs passes too.
+/// The maximum number of passes that may wait at the same time for a request about a kind that
+/// cannot be listed. The kind's conversion webhook may hang, and that must not block the passes for
+/// other objects.
 const MAX_SLOW_LOOKUPS: usize = 4;
 
-/// Time that a foreground deletion spends on dependents that do not block it.
+/// The maximum time that a foreground deletion spends on deleting the dependents that do not block
+/// their owner.
 const NON_BLOCKING_DEPENDENTS_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(crate) struct GarbageCollector {
@@ -62,15 +67,17 @@ pub(crate) struct GarbageCollector {
     slow_lookups: Semaphore,
 }
 
-/// An object as the server has it, and the version in which it could be read.
+/// An object's metadata as just read from the API server, and a client for the API version in which
+/// the read succeeded.
 struct LiveObject {
     meta: ObjectMeta,
     api: Api<AnyObjectMetadata>,
 }
 
 impl GarbageCollector {
-    /// The collector, subscribed to the caches of other controllers. As it sees every
-    /// kind, it also calls `deleted` for each deleted object.
+    /// Creates the garbage collector, and subscribes it to the caches of other controllers. The
+    /// collector sees every kind, so it also calls `deleted` for each deleted object on behalf of
+    /// other controllers.
     pub(crate) fn new(context: &Context, deleted: DeletionCallback) -> Self {
         let graph = Arc::default();
         let queue = Queue::new();
@@ -79,7 +86,8 @@ impl GarbageCollector {
         Self { context: context.clone(), graph, queue, kinds, slow_lookups }
     }
 
-    /// Runs until cancelled. Unless it `collects`, it only reports deletions.
+    /// Runs the garbage collector until `cancel` is cancelled. If `collects` is false, it deletes
+    /// nothing, and only reports deletions to other controllers.
     pub(crate) async fn run(
         self: Arc<Self>,
         collects: bool,
@@ -99,8 +107,11 @@ impl GarbageCollector {
         }
     }
 
-    /// Reads an object in the best version that works; `None` if the server says that it
-    /// does not exist. The stored version needs no conversion webhook, which may be gone.
+    /// Reads an object's metadata from the API server. Returns `None` if the server confirms that
+    /// the object does not exist.
+    ///
+    /// If the preferred API version fails, the other versions are tried. The conversion webhook may
+    /// be unavailable, and the storage version works without it.
     async fn read_in_any_version(
         &self,
         served: &ServedResource,
@@ -128,7 +139,7 @@ impl GarbageCollector {
         preferred
     }
 
-    /// The state of an owner that the graph lacks, according to the server.
+    /// Asks the API server for the state of an owner that is not in the graph.
     async fn fetch_owner_state(
         &self,
         uid: &Uid,
@@ -137,7 +148,8 @@ impl GarbageCollector {
     ) -> Result<OwnerState, Error> {
         let group = split_api_version(&owner.api_version).0.to_owned();
         let kind = GroupKind { group, kind: owner.kind.clone() };
-        // Nobody can be asked about an owner that went together with its definition.
+        // If the owner was deleted together with its CRD, the API server no longer serves its kind
+        // and cannot be asked. Then the deletion that a watch has shown is enough.
         let was_deleted = self.graph.lock().was_deleted(object, owner);
         let served = match self.kinds.served_resource(&kind) {
             Err(_) if was_deleted => return Ok(OwnerState::Gone),
@@ -145,8 +157,8 @@ impl GarbageCollector {
         };
         if (served.namespaced && object.namespace.is_empty()) || !meta::is_path_segment(&owner.name)
         {
-            // Such a reference cannot be resolved, so it is no reason to delete the
-            // object.
+            // This owner reference cannot be resolved. That is not a reason to delete the object,
+            // so treat the owner as existing.
             self.report_invalid_owner(object, owner);
             return Ok(OwnerState::Alive);
         }
@@ -162,7 +174,8 @@ impl GarbageCollector {
             Some(LiveObject { meta: live, .. }) if meta::uid(&live) == owner.uid => {
                 let waits_for_dependents =
                     meta::is_deleting(&live) && meta::has_finalizer(&live, FOREGROUND);
-                // No event tells of its deletion unless it reaches the graph.
+                // While the owner is not in the graph, no watch event will report its deletion. So
+                // check it again later.
                 self.queue.add_after(Arc::clone(uid), OWNER_RECHECK_INTERVAL);
                 if waits_for_dependents {
                     OwnerState::AwaitingDependents
@@ -209,7 +222,8 @@ impl GarbageCollector {
         self.context.events.record(COMPONENT, &regarding, Warning, reason, message);
     }
 
-    /// The object as the server has it now, `None` when it is gone or another.
+    /// Reads the object from the API server. Returns `None` if it was deleted, or was replaced by
+    /// an object with another uid.
     async fn fetch_live_object(
         &self,
         uid: &str,
@@ -233,7 +247,7 @@ impl GarbageCollector {
         self.patch_metadata(object, &live, json!({ "finalizers": finalizers })).await
     }
 
-    /// Changes the owner references of an object.
+    /// Applies `edit` to the object's owner references, and writes them if they have changed.
     async fn edit_owners(
         &self,
         uid: &str,
@@ -250,7 +264,8 @@ impl GarbageCollector {
         self.patch_metadata(object, &live, json!({ "ownerReferences": owners })).await
     }
 
-    /// Patches metadata of exactly the object that was read.
+    /// Applies `change` to the object's metadata. The patch fails if the object has changed since
+    /// `live` was read.
     async fn patch_metadata(
         &self,
         object: &TrackedObject,
@@ -274,7 +289,8 @@ impl GarbageCollector {
         policy: PropagationPolicy,
     ) -> Result<(), Error> {
         let Some(live) = self.fetch_live_object(uid, object).await? else { return Ok(()) };
-        // Another client may just have changed its owners, or deleted it with another policy.
+        // Another client may just have changed the object's owners, or deleted the object with
+        // another propagation policy. Then the plan is outdated.
         if TrackedObject::from_metadata(&object.kind, &live.meta) != *object {
             return Err(Error::Unfinished(format!("{} has changed", object.name)));
         }
@@ -285,7 +301,8 @@ impl GarbageCollector {
         };
         let exact = params.clone().preconditions(meta::unchanged_preconditions(&live.meta));
         let mut deleted = live.api.delete(&object.name, &exact).await;
-        // An object that is written all the time would win every race.
+        // If an object is written very often, a precondition on its `resourceVersion` could fail
+        // every time. So after a conflict, check the object again and require only the same uid.
         if deleted.as_ref().is_err_and(is_conflict)
             && let Some(live) = self.fetch_live_object(uid, object).await?
             && TrackedObject::from_metadata(&object.kind, &live.meta) == *object
@@ -299,8 +316,12 @@ impl GarbageCollector {
         Ok(())
     }
 
-    /// Whether a list of the owner's namespace alone works, and has no dependent. A broken kind
-    /// must not hold up the whole cluster: Jobs are deleted with `Orphan` by default.
+    /// Lists the kind `served` in the owner's namespace only, and returns true if that succeeds and
+    /// finds no dependent of the owner `uid`.
+    ///
+    /// This is the fallback for a kind that cannot be listed in all namespaces. Such a kind must
+    /// not block deletions in the whole cluster, and the policy `Orphan` is common because it is
+    /// the default for Jobs.
     async fn has_no_dependents_in_namespace(
         &self,
         uid: &str,
@@ -340,7 +361,7 @@ impl GarbageCollector {
                 Ok(())
             }
             GcAction::Orphan(dependents) => {
-                // One dependent that cannot be written must not hold up the others.
+                // If one dependent cannot be written, the others must still be orphaned.
                 let mut outcome = Ok(());
                 for dependent in dependents {
                     let Some(object) = self.graph.lock().get(&dependent).cloned() else { continue };
@@ -351,7 +372,9 @@ impl GarbageCollector {
                 }
                 outcome?;
                 self.graph.lock().note_orphaning(uid);
-                // Unseen dependents would keep their reference, and be collected after a restart.
+                // A kind that is not listed yet may contain unknown dependents. They would keep
+                // their owner reference, and would be deleted after a restart. So keep the
+                // finalizer until such dependents are ruled out.
                 for served in self.kinds.unlisted_kinds(&object.namespace) {
                     if self.has_no_dependents_in_namespace(uid, &object.namespace, &served).await {
                         continue;
@@ -382,7 +405,8 @@ impl GarbageCollector {
                     };
                     self.edit_owners(uid, object, unblock).await?;
                     if object.owners.iter().any(|owner| owner.block_owner_deletion == Some(true)) {
-                        // The event of this write queues the pass that deletes it.
+                        // The watch event of this write queues another pass, which deletes the
+                        // object.
                         return Ok(());
                     }
                 }
@@ -391,11 +415,13 @@ impl GarbageCollector {
         }
     }
 
-    /// Finds the state of an object's owners, and the action that follows from it.
+    /// Finds out the state of each of the object's owners, and returns the action that follows from
+    /// these states.
     async fn decide_action(&self, uid: &Uid, object: &TrackedObject) -> Result<GcAction, Error> {
         let mut owner_states = Vec::with_capacity(object.owners.len());
         if object.deleting {
-            // It may have dependents of a new kind.
+            // The object may have dependents of a kind that was just discovered, so wait until that
+            // kind is listed.
             self.kinds.wait_until_listed().await;
         } else {
             for owner in &object.owners {
@@ -409,8 +435,9 @@ impl GarbageCollector {
         Ok(self.graph.lock().plan_action(uid, object, &owner_states))
     }
 
-    /// Collects dependents while their owner has the foreground finalizer. Without it, an
-    /// owner that another finalizer holds keeps them.
+    /// Deletes the dependents while their owner still has the foreground finalizer. After that
+    /// finalizer is removed, another finalizer may keep the owner, and the dependents would then be
+    /// kept too.
     async fn collect_dependents_first(&self, dependents: &[Uid]) {
         for uid in dependents {
             let Some(object) = self.graph.lock().get(uid).cloned() else { continue };
@@ -431,7 +458,7 @@ impl Controller for GarbageCollector {
         let Some(object) = self.graph.lock().get(uid).cloned() else { return Ok(Next::OnChange) };
         let action = self.decide_action(uid, &object).await?;
         if let GcAction::Release(dependents) = &action {
-            // The rest is collected when the owner is gone.
+            // If the time runs out, the remaining dependents are deleted after the owner is gone.
             let _ = tokio::time::timeout(
                 NON_BLOCKING_DEPENDENTS_TIMEOUT,
                 self.collect_dependents_first(dependents),

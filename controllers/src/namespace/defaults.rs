@@ -1,9 +1,9 @@
-//! Default objects of every namespace: the ServiceAccount `default`, for pods that
-//! name no other, and the ConfigMap `kube-root-ca.crt`, with which pods verify the
-//! API server.
+//! Creates the default objects of every namespace. The ServiceAccount `default` is used by pods
+//! that specify no other account. The ConfigMap `kube-root-ca.crt` lets pods verify the API
+//! server's certificate.
 //!
-//! Reads Namespaces and the objects of those two names. Writes these objects,
-//! nothing else. A deleted object is created again, a changed CA is restored.
+//! The controller reads Namespaces and these two objects, and writes only these two objects. If one
+//! of them is deleted, it is created again. If the CA in the ConfigMap is changed, it is restored.
 
 use std::sync::Arc;
 
@@ -20,20 +20,23 @@ use crate::framework::meta::{self, Key};
 use crate::framework::queue::Queue;
 use crate::framework::runner::{Controller, Next};
 
-/// The ServiceAccount of pods that name none.
+/// The name of the ServiceAccount that a pod uses if it specifies no account.
 pub(crate) const DEFAULT_ACCOUNT: &str = "default";
-/// The ConfigMap with the cluster's CA.
+/// The name of the ConfigMap that contains the cluster's CA certificate.
 pub(crate) const ROOT_CA: &str = "kube-root-ca.crt";
-/// Its key, which the projected volume of every pod names.
+/// The key of the CA certificate in the ConfigMap `kube-root-ca.crt`. The projected volume of every
+/// pod refers to this key.
 const CA_KEY: &str = "ca.crt";
 
-/// The controller of every namespace's default objects.
+/// The controller that creates the default ServiceAccount and the CA's ConfigMap in every
+/// namespace.
 pub(crate) struct NamespaceDefaultsController {
     context: Context,
 }
 
 impl NamespaceDefaultsController {
-    /// The controller and the queue of namespace names that the caches feed.
+    /// Creates the controller and its work queue, and subscribes the queue to the caches. The keys
+    /// are namespace names.
     pub(crate) fn new(context: &Context) -> (Arc<Self>, Queue<String>) {
         let queue = Queue::new();
         let caches = &context.caches;
@@ -106,7 +109,8 @@ impl Controller for NamespaceDefaultsController {
     async fn pass(&self, namespace: &String) -> Result<Next, Error> {
         let observed = self.context.caches.namespaces.get(&Key::new("", namespace));
         if observed.is_some_and(|observed| !meta::is_deleting(&observed.metadata)) {
-            // Pods of other accounts need the CA even if a policy refuses this one.
+            // Create the CA's ConfigMap even if a policy rejects the default ServiceAccount,
+            // because pods with other accounts need the CA.
             let account = self.ensure_account(namespace).await;
             self.ensure_root_ca(namespace).await.and(account)?;
         }
@@ -122,7 +126,8 @@ fn metadata_with_name(namespace: &str, name: &str) -> ObjectMeta {
     }
 }
 
-/// Ignores that the object exists already or that its namespace is being deleted.
+/// Converts the result of a create request. It is not an error if the object already exists, or if
+/// its namespace is terminating or gone.
 fn ignore_harmless_create_errors<T>(
     result: Result<T, kube::Error>,
     what: impl FnOnce() -> String,

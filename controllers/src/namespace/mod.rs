@@ -1,18 +1,18 @@
-//! Namespace controller: deletes the content of a namespace that is being deleted,
-//! then removes its finalizer.
+//! Namespace controller, which deletes the content of a terminating namespace and then removes the
+//! namespace's finalizer.
 //!
-//! Reads Namespaces and, through discovery, all kinds of namespaced objects. Deletes
-//! these and writes the namespace's `status.conditions` and `spec.finalizers`,
-//! nothing else.
+//! The controller reads Namespaces, and finds all namespaced kinds through API discovery. It
+//! deletes the objects of these kinds. Apart from that, it writes only the namespace's
+//! `status.conditions` and `spec.finalizers`.
 //!
-//! Pods are deleted first and the rest when they are gone, so that a terminating pod
-//! keeps its ConfigMaps, Secrets and network policies. Every pass begins anew with
-//! the existing objects. If finalizers hold some, the next pass follows with
-//! back-off; the end of each object queues one at once.
+//! Pods are deleted first, and all other objects only after the pods are gone. A terminating pod
+//! therefore keeps its ConfigMaps, Secrets and NetworkPolicies. Every pass starts again from the
+//! objects that exist. If finalizers keep some objects, the pass is retried with back-off. In
+//! addition, each deletion of an object queues a pass at once.
 //!
-//! A namespace stays as long as the cluster's own store has objects of a served kind in
-//! it. For an aggregated API server that does not answer it waits only for a while;
-//! upstream waits until someone deletes the APIService.
+//! A namespace is kept for as long as the cluster's own store contains objects of a served kind in
+//! that namespace. If an aggregated API server does not respond, the controller waits only for a
+//! limited time. Kubernetes instead waits until someone deletes the APIService.
 
 mod defaults;
 
@@ -38,10 +38,11 @@ use crate::framework::meta::{self, Key};
 use crate::framework::queue::Queue;
 use crate::framework::runner::{Controller, Next};
 
-/// The finalizer in `spec` that stands for the namespace's content.
+/// The finalizer in a namespace's `spec` that keeps the namespace until its content is deleted.
 const FINALIZER: &str = "kubernetes";
 
-/// Time for which an otherwise empty namespace waits for an aggregated API server.
+/// The time for which an otherwise empty namespace waits for an aggregated API server that does not
+/// respond.
 const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(40);
 
 pub(crate) struct NamespaceController {
@@ -50,7 +51,8 @@ pub(crate) struct NamespaceController {
 }
 
 impl NamespaceController {
-    /// The controller and the queue of namespace names that the caches feed.
+    /// Creates the controller and its work queue, and subscribes the queue to the caches. The keys
+    /// are namespace names.
     pub(crate) fn new(context: &Context) -> (Arc<Self>, Queue<String>) {
         let queue = Queue::new();
         let caches = &context.caches;
@@ -61,12 +63,13 @@ impl NamespaceController {
         (Arc::new(Self { context: context.clone(), countdowns: Countdowns::new() }), queue)
     }
 
-    /// Whether the deletion of an object in this namespace needs a pass.
+    /// Returns true if the namespace `name` is terminating and still waits for its content to be
+    /// deleted. The deletion of an object in such a namespace needs a pass.
     pub(crate) fn is_terminating(namespaces: &Cache<Namespace>, name: &str) -> bool {
         namespaces.get(&Key::new("", name)).is_some_and(|namespace| awaits_cleanup(&namespace))
     }
 
-    /// Deletes the namespace's content and returns the rest.
+    /// Deletes the objects in the namespace, and returns a description of the content that remains.
     async fn delete_content(&self, namespace: &str) -> RemainingContent {
         let client = &self.context.client;
         let mut remaining = RemainingContent::default();
@@ -92,7 +95,8 @@ impl NamespaceController {
         remaining
     }
 
-    /// Returns whether they have changed.
+    /// Writes the conditions that describe the remaining content to the namespace's status. Returns
+    /// true if the conditions have changed.
     async fn write_conditions(
         &self,
         namespace: &Namespace,
@@ -112,7 +116,8 @@ impl NamespaceController {
         updated.map(|_| true).doing(|| format!("update status of namespace {name}"))
     }
 
-    /// Removes our finalizer, after which the server deletes the namespace.
+    /// Removes the finalizer `kubernetes`. If no other finalizer remains, the API server then
+    /// deletes the namespace.
     async fn remove_finalizer(&self, namespace: &Namespace) -> Result<(), Error> {
         let name = meta::name(&namespace.metadata);
         let mut update = namespace.clone();
@@ -131,7 +136,8 @@ impl Controller for NamespaceController {
     const NAME: &'static str = "namespace";
 
     async fn pass(&self, name: &String) -> Result<Next, Error> {
-        // The cache may still show an earlier namespace of this name.
+        // Read the namespace from the API server, because the cache may still show an earlier
+        // namespace of the same name.
         let api = self.context.api::<Namespace>();
         let live = api.get_opt(name).await.doing(|| format!("get namespace {name}"))?;
         let Some(namespace) = live.filter(awaits_cleanup) else {
@@ -157,12 +163,13 @@ impl Controller for NamespaceController {
             let groups = &remaining.unavailable;
             warn!(name, ?groups, "aggregated API servers may keep objects of a deleted namespace");
         }
-        // If other finalizers keep the namespace, its conditions must not blame the content.
+        // If other finalizers will keep the namespace, update its conditions first. They must not
+        // claim that content remains.
         let in_spec = namespace.spec.iter().flat_map(|spec| &spec.finalizers);
         let has_other_finalizers =
             in_spec.chain(&namespace.metadata.finalizers).flatten().count() > 1;
         if has_other_finalizers && self.write_conditions(&namespace, &remaining).await? {
-            // The event of this write queues the next pass.
+            // The watch event of this write queues the next pass.
             return Ok(Next::OnChange);
         }
         self.remove_finalizer(&namespace).await?;
@@ -176,27 +183,30 @@ fn awaits_cleanup(namespace: &Namespace) -> bool {
     meta::is_deleting(&namespace.metadata) && finalizers.any(|finalizer| finalizer == FINALIZER)
 }
 
-/// The rest of a namespace's content.
+/// The content that remains in a namespace after an attempt to delete it, and the failures of that
+/// attempt.
 #[derive(Debug, Default, PartialEq)]
 struct RemainingContent {
     discovery_failure: Option<String>,
-    /// Groups whose aggregated API server does not answer.
+    /// The API groups whose aggregated API server does not respond.
     unavailable: Vec<String>,
     deletion_failures: Vec<String>,
-    /// Number of remaining objects of each resource.
+    /// The number of remaining objects for each resource, such as `pods.`.
     resources: BTreeMap<String, usize>,
-    /// Number of objects that each finalizer holds.
+    /// For each finalizer, the number of remaining objects that have it.
     finalizers: BTreeMap<String, usize>,
 }
 
 impl RemainingContent {
-    /// Deletes all objects of one resource and counts the rest.
+    /// Deletes all objects of one resource in the namespace, and records the remaining objects or
+    /// the failure in `self`.
     async fn delete_resource(&mut self, client: &Client, namespace: &str, served: &ServedResource) {
         let resource = &served.resource;
         let Err(err) = self.delete_in_version(client, namespace, served, resource).await else {
             return;
         };
-        // The stored version needs no conversion webhook, whose pods may be gone already.
+        // Try the other API versions. The pods of the conversion webhook may already be gone, and
+        // the storage version works without the webhook.
         for other in &served.other_versions {
             if self.delete_in_version(client, namespace, served, other).await.is_ok() {
                 return;
@@ -220,7 +230,7 @@ impl RemainingContent {
             Api::namespaced_with(client.clone(), namespace, resource);
         let list_params = ListParams::default();
         let is_empty = match api.list(&list_params).await {
-            // An aggregated API server may announce a verb that it lacks.
+            // An aggregated API server may announce the verb `list` without supporting it.
             Err(kube::Error::Api(status)) if status.code == 405 => true,
             listed => listed?.items.is_empty(),
         };
@@ -248,7 +258,8 @@ impl RemainingContent {
         Ok(())
     }
 
-    /// Whether objects are left, or may be, in a server that answers.
+    /// Returns true if objects remain, or may remain because of an error. Aggregated API servers
+    /// that do not respond are not considered.
     fn has_content(&self) -> bool {
         self.discovery_failure.is_some()
             || !self.deletion_failures.is_empty()
@@ -265,25 +276,28 @@ impl RemainingContent {
         self.describe_resources()
     }
 
-    /// `pods. has 2 resource instances`, for each resource.
+    /// Describes each remaining resource in Kubernetes' words, for example
+    /// `pods. has 2 resource instances`.
     fn describe_resources(&self) -> String {
         let counted = |(resource, count)| format!("{resource} has {count} resource instances");
         self.resources.iter().map(counted).collect::<Vec<_>>().join(", ")
     }
 
-    /// `example.com/hold in 1 resource instances`, for each finalizer.
+    /// Describes each remaining finalizer in Kubernetes' words, for example
+    /// `example.com/hold in 1 resource instances`.
     fn describe_finalizers(&self) -> String {
         let counted = |(name, count)| format!("{name} in {count} resource instances");
         self.finalizers.iter().map(counted).collect::<Vec<_>>().join(", ")
     }
 }
 
-/// Name of a resource in the conditions: `pods.`, `deployments.apps`.
+/// Returns the name of a resource as the conditions show it, for example `pods.` or
+/// `deployments.apps`.
 fn qualified_resource_name(resource: &ApiResource) -> String {
     format!("{}.{}", resource.plural, resource.group)
 }
 
-/// The conditions that show a user why the namespace still exists.
+/// Returns the conditions that tell a user why the terminating namespace still exists.
 fn plan_conditions(
     observed: &NamespaceStatus,
     content: &RemainingContent,
@@ -305,8 +319,8 @@ fn plan_conditions(
             content.describe_finalizers()
         )
     });
-    // Type; problem, if there is one, and its reason; reason and message without a
-    // problem.
+    // Each entry has three parts: the condition's type, the message (if there is a problem) and the
+    // reason for a problem, and the reason and the message for the case without a problem.
     let desired = [
         (
             "NamespaceDeletionDiscoveryFailure",

@@ -1,14 +1,15 @@
-//! Taint eviction: deletes pods on nodes with a `NoExecute` taint that they do not
-//! tolerate, or only for a time that is over.
+//! Taint eviction controller, which deletes the pods on a node that has a `NoExecute` taint. A pod
+//! is deleted if it does not tolerate the taint, or if its toleration has expired.
 //!
-//! Reads Nodes and pods. Deletes pods, after giving them the condition
-//! `DisruptionTarget`, nothing else.
+//! The controller reads Nodes and pods. It gives a pod the condition `DisruptionTarget` and then
+//! deletes the pod. It writes nothing else.
 //!
-//! `tolerationSeconds` count from the moment at which this master first saw the pod under
-//! the taint (`countdown`), and not from the taint's `timeAdded`. If the taint is removed in
-//! time, the next pass has nothing to do.
+//! The `tolerationSeconds` start when this master first sees the pod together with the taint (see
+//! `countdown`), and not at the taint's `timeAdded`. If the taint is removed in time, the next pass
+//! has nothing to do.
 //!
-//! Unlike in Kubernetes, a changed `tolerationSeconds` also moves a countdown that is running.
+//! Unlike in Kubernetes, a change of `tolerationSeconds` also affects a countdown that is already
+//! running.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -37,14 +38,16 @@ pub(crate) struct TaintEvictionController {
 }
 
 impl TaintEvictionController {
-    /// The controller and the queue of pods that the caches feed.
+    /// Creates the controller and its work queue, and subscribes the queue to the caches. The keys
+    /// are those of pods.
     pub(crate) fn new(context: &Context) -> (Arc<Self>, Queue<Key>) {
         let queue = Queue::new();
         let caches = &context.caches;
         let pods = caches.pods.clone();
         queue.watches(&caches.nodes, move |old, new| {
             let Some(node) = new else { return Vec::new() };
-            // The removal of the last such taint counts too: it ends the pods' time.
+            // The removal of the last `NoExecute` taint also needs a pass, because it stops the
+            // pods' countdowns.
             if old.map_or_else(Vec::new, |old| no_execute_taints(old)) == no_execute_taints(node) {
                 return Vec::new();
             }
@@ -120,7 +123,7 @@ impl Controller for TaintEvictionController {
     }
 }
 
-/// The node's taints that evict pods.
+/// Returns the node's `NoExecute` taints, which evict pods.
 fn no_execute_taints(node: &Node) -> Vec<&Taint> {
     taints(node).iter().filter(|taint| taint.effect == "NoExecute").collect()
 }
@@ -129,8 +132,8 @@ fn pod_tolerations(pod: &Pod) -> &[Toleration] {
     pod.spec.as_ref().and_then(|spec| spec.tolerations.as_deref()).unwrap_or_default()
 }
 
-/// The taints that a pod does not tolerate for good, each with the time for which it may
-/// stay. The first toleration that matches a taint decides.
+/// Returns the key of each taint that the pod does not tolerate forever, with the time for which
+/// the pod may stay on the node. The first toleration that matches a taint decides.
 fn plan_toleration_time_limits<'a>(
     taints: &[&'a Taint],
     tolerations: &[Toleration],
@@ -138,7 +141,8 @@ fn plan_toleration_time_limits<'a>(
     let limit = |taint: &&'a Taint| {
         let first = tolerations.iter().find(|toleration| tolerates(toleration, taint));
         let seconds = first.map_or(Some(0), |toleration| toleration.toleration_seconds)?;
-        // A node that alternates between these two has one outage.
+        // A node may alternate between unreachable and not ready during one outage, so both taints
+        // share one countdown.
         let reason = if taint.key == UNREACHABLE { NOT_READY } else { &taint.key };
         Some((reason, meta::seconds(seconds)))
     };
@@ -152,13 +156,14 @@ mod tests {
     use super::*;
     use crate::testing;
 
-    /// A taint that was added long ago.
+    /// Returns a `NoExecute` taint that was added long ago.
     fn no_execute_taint(key: &str) -> Taint {
         let time_added = Some(meta::time(Timestamp::UNIX_EPOCH));
         Taint { key: key.into(), effect: "NoExecute".into(), value: None, time_added }
     }
 
-    /// An empty key tolerates every taint.
+    /// Returns a toleration with the operator `Exists`. If `key` is empty, it tolerates every
+    /// `NoExecute` taint.
     fn exists_toleration(key: &str, seconds: Option<i64>) -> Toleration {
         Toleration {
             key: (!key.is_empty()).then(|| key.into()),

@@ -1,15 +1,17 @@
-//! Node IPAM: assigns each node a pod CIDR from the cluster CIDR of each IP family.
+//! Node IPAM (IP address management), which gives each node a pod CIDR from the cluster CIDR of
+//! each IP family.
 //!
-//! Reads and writes `spec.podCIDR` and `spec.podCIDRs` of Nodes, nothing else.
+//! The controller reads and writes only `spec.podCIDR` and `spec.podCIDRs` of Nodes.
 //!
-//! The CIDRs in use are those in the Nodes; no second record could disagree. One
-//! queue key stands for all nodes, so two nodes are never served at once, and a new
-//! assignment is remembered until the cache shows it. A write with an unknown result
-//! is repeated with the same CIDR: with another one, the node could keep the first,
-//! which a second node would then get as well.
+//! The Nodes are the only record of the CIDRs in use, so no second record can disagree with them.
+//! Each pass handles all nodes, so two passes never assign CIDRs at the same time. A new assignment
+//! is remembered until the cache shows it.
 //!
-//! A node that registers again names the CIDR of its running pods in an annotation, and
-//! gets it if it is still free.
+//! If the result of a write is unknown, the write is repeated with the same CIDR. If another CIDR
+//! were tried, the node could keep the first CIDR, and a second node would then get that CIDR too.
+//!
+//! A node that registers again specifies the CIDR of its running pods in an annotation. The node
+//! gets that CIDR if it is still free.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -31,7 +33,8 @@ use crate::framework::meta;
 use crate::framework::queue::Queue;
 use crate::framework::runner::{Controller, Next};
 
-/// Limit of the search for a free part; an IPv6 CIDR can have billions.
+/// The maximum number of subnets that are examined in the search for a free pod CIDR. An IPv6 CIDR
+/// can have billions of subnets.
 const MAX_SUBNETS_SEARCHED: usize = 1 << 16;
 
 /// The node IPAM controller.
@@ -41,22 +44,23 @@ pub(crate) struct NodeIpamController {
     pending_assignments: Mutex<HashMap<String, CidrAssignment>>,
 }
 
-/// A CIDR that was chosen for a node.
+/// The pod CIDRs that were chosen for a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct CidrAssignment {
     block: Cidrs,
-    /// Whether the server has confirmed it.
+    /// True if the API server has confirmed the write of this assignment.
     written: bool,
 }
 
 impl NodeIpamController {
-    /// The controller and its queue, which has only one key.
+    /// Creates the controller and its work queue. The queue has only one key, because each pass
+    /// handles all nodes.
     pub(crate) fn new(context: &Context) -> (Arc<Self>, Queue<()>) {
         let queue = Queue::new();
         let cluster = context.config.cluster_cidr;
         queue.watches(&context.caches.nodes, move |old, new| match new {
             Some(node) => lacks_pod_cidr(node, cluster).then_some(()),
-            // Another node may wait for the CIDR that is free now.
+            // The deleted Node's CIDR is free now, and another node may be waiting for one.
             None => old.map(|_| ()),
         });
         (Arc::new(Self { context: context.clone(), pending_assignments: Mutex::default() }), queue)
@@ -76,7 +80,8 @@ impl NodeIpamController {
         let api = self.context.api::<Node>();
         let patched = api.patch(name, &PatchParams::default(), &Patch::Merge(&patch)).await;
         if matches!(&patched, Err(kube::Error::Api(status)) if status.code == 422) {
-            // Another writer was faster, so this CIDR would be refused for ever.
+            // Another client has set the node's CIDR first, so the API server would always reject
+            // this CIDR. Forget the assignment.
             self.pending_assignments.lock().remove(uid);
         }
         ignore_not_found(patched).doing(|| format!("give {block} to node {name}"))?;
@@ -120,7 +125,7 @@ impl Controller for NodeIpamController {
                 );
                 continue;
             };
-            // A failed write must not hold up the other nodes.
+            // If one write fails, the other nodes must still get their CIDRs.
             if let Err(err) = self.assign_pod_cidrs(&node, block).await {
                 outcome = Err(err);
             }
@@ -135,29 +140,32 @@ fn node_pod_cidrs(node: &Node) -> Option<Cidrs> {
     Cidrs::first_of(cidrs.filter_map(|cidr| cidr.parse().ok()))
 }
 
-/// Whether the node lacks a family. Hollow nodes bring all the addresses that they use.
+/// Returns true if the node lacks a pod CIDR for one of the cluster's IP families. A hollow
+/// (simulated) node that has any CIDR needs no other, because it brings all the addresses that it
+/// uses.
 fn lacks_pod_cidr(node: &Node, cluster: Cidrs) -> bool {
     let lacks = |block: Cidrs| cluster.families().any(|family| block.get(family).is_none());
     node_pod_cidrs(node).is_none_or(|block| lacks(block) && !is_hollow(node))
 }
 
-/// The free parts of a cluster CIDR in order. An IPv6 part is a /64, or one of 256 if the
-/// CIDR is smaller than a /56.
+/// Yields the free subnets of a cluster CIDR in ascending order. An IPv6 subnet is a /64. If the
+/// cluster CIDR is smaller than a /56, it is split into 256 subnets instead.
 fn free_subnets(cluster: IpNet, ipv4_prefix: u8, used: &[Cidrs]) -> impl Iterator<Item = IpNet> {
     let prefix = Family::of(cluster).pick(ipv4_prefix, (cluster.prefix_len() + 8).max(64));
     let mut used = Vec::from_iter(used.iter().flat_map(|block| block.iter()));
     used.sort_by_key(IpNet::network);
     let mut used = used.into_iter().peekable();
-    // A prefix that is too short for the cluster CIDR yields no parts.
+    // If the subnet's prefix is shorter than the prefix of the cluster CIDR, there are no subnets.
     let subnets = cluster.subnets(prefix).into_iter().flatten().take(MAX_SUBNETS_SEARCHED);
-    // Both are in order, so each used CIDR is passed once.
+    // The subnets and the used CIDRs are both sorted, so one walk through each list is enough.
     subnets.filter(move |subnet| {
         while used.next_if(|used| used.broadcast() < subnet.network()).is_some() {}
         used.peek().is_none_or(|used| used.network() > subnet.broadcast())
     })
 }
 
-/// The CIDRs that the node prefers, as far as they are free, the primary family first.
+/// Returns the CIDRs that the node's annotation prefers, starting with the primary family. Stops at
+/// the first family whose preferred CIDR is missing or not free.
 fn free_preferred_cidrs(node: &Node, cluster: Cidrs, prefix: u8, used: &[Cidrs]) -> Option<Cidrs> {
     let preferred: Cidrs = meta::annotation(&node.metadata, PREFERRED_POD_CIDRS)?.parse().ok()?;
     Cidrs::first_of(cluster.iter().map_while(|net| {
@@ -166,9 +174,9 @@ fn free_preferred_cidrs(node: &Node, cluster: Cidrs, prefix: u8, used: &[Cidrs])
     }))
 }
 
-/// A CIDR from `cluster` for each node without one, the lowest free first; `None`
-/// when none is left. Older nodes come first, and a node whose assignment was not
-/// confirmed gets the same again.
+/// Chooses pod CIDRs from `cluster` for each node that lacks them, starting with the lowest free
+/// CIDR and the oldest node. A node gets `None` if no CIDR is left. If an earlier assignment was
+/// not confirmed, the node gets the same CIDRs again.
 fn plan_pod_cidrs(
     cluster: Cidrs,
     prefix: u8,
@@ -184,7 +192,8 @@ fn plan_pod_cidrs(
         .filter(|node| pending_for(node).is_none_or(|assignment| !assignment.written))
         .collect();
     nodes_without_cidr.sort_by_key(|node| node.metadata.creation_timestamp.clone());
-    // Preferences come first, so that no new node takes the addresses of running pods.
+    // Assign the preferred CIDRs first, so that no new node gets addresses that running pods
+    // already use.
     let mut preferred = HashMap::new();
     for node in nodes_without_cidr
         .iter()
@@ -197,7 +206,7 @@ fn plan_pod_cidrs(
     }
     let mut free: Vec<_> =
         cluster.iter().map(|net| (Family::of(net), free_subnets(net, prefix, &used))).collect();
-    // A node keeps the CIDR that it has, and gains the missing family.
+    // A node keeps the CIDR that it already has, and gets a CIDR for each missing IP family.
     let mut add_missing_families = |existing: Option<Cidrs>| {
         let mut cidrs: Vec<_> = existing.into_iter().flat_map(Cidrs::iter).collect();
         for (family, subnets) in &mut free {

@@ -1,17 +1,17 @@
-//! Node lifecycle: detects nodes without heartbeats, and marks them and their pods
-//! as not ready.
+//! Node lifecycle controller, which detects nodes that send no heartbeats, and marks them and their
+//! pods as not ready.
 //!
-//! Reads Nodes, their leases in `kube-node-lease` and pods. Writes the conditions of
-//! nodes without heartbeats, the taints that follow from conditions, and
-//! `Ready=False` on the pods of a node that becomes unready or is deleted, so that services
-//! stop sending to them. An agent that still works reports their real state again, so they
-//! are marked once more only if its heartbeats end.
+//! The controller reads Nodes, their Leases in `kube-node-lease`, and pods. It writes the
+//! conditions of nodes without heartbeats, and the taints that follow from conditions. When a node
+//! becomes unready or is deleted, it also sets `Ready=False` on the node's pods, so that Services
+//! stop sending traffic to them. If the agent still works, it reports the pods' real state again.
+//! The pods are then marked a second time only if the agent's heartbeats stop.
 //!
-//! A heartbeat is any change of the lease's or the node status's time. The time of
-//! its arrival counts, not the time that the node wrote, since clocks differ. One
-//! timer per node waits for the end of the grace period; nothing polls. A node whose
-//! lease lasts longer than the grace period has until the end of its lease. A new leader
-//! counts the time for which it has watched a node's silence as a follower.
+//! A heartbeat is any change of the timestamp in the Lease or in the node's status. Because clocks
+//! differ, the controller uses the time at which the heartbeat arrived, not the timestamp itself.
+//! Nothing polls: one timer per node waits for the end of the grace period. If a node's Lease lasts
+//! longer than the grace period, the Lease's duration is used instead. A new leader also counts the
+//! time for which it saw no heartbeat while it was a follower.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -40,12 +40,13 @@ use crate::framework::queue::Queue;
 use crate::framework::runner::{Controller, Next};
 
 const COMPONENT: &str = "node-controller";
-/// Namespace of the nodes' leases.
+/// The namespace that contains the nodes' Leases.
 const LEASE_NAMESPACE: &str = "kube-node-lease";
-/// Delay of a timer from which this master counts as having been stopped.
+/// If a timer fires later than this, the controller assumes that this master was stopped or
+/// suspended in the meantime.
 const MAX_TIMER_LATENESS: Duration = Duration::from_secs(5);
-/// Least time that every node gets to reach a new leader. It also gets a quarter of its grace
-/// period, for which an agent waits for an answer.
+/// The minimum time that every node gets to reach a new leader. If a quarter of the grace period is
+/// longer, the node gets that much, because an agent waits that long for a response.
 const MIN_GRACE_AFTER_ELECTION: Duration = Duration::from_secs(5);
 
 pub(crate) struct NodeLifecycleController {
@@ -53,7 +54,8 @@ pub(crate) struct NodeLifecycleController {
     queue: Queue<String>,
     heartbeats: Arc<Mutex<HashMap<String, Heartbeat>>>,
     zones: Arc<Mutex<ZoneEvictionLimiter>>,
-    /// Unready nodes whose pods have been marked, with their readiness in the last pass.
+    /// The unready nodes whose pods have already been marked as not ready, each with its readiness
+    /// in the last pass.
     nodes_with_marked_pods: Mutex<HashMap<String, Readiness>>,
 }
 
@@ -62,13 +64,14 @@ pub(crate) struct NodeLifecycleController {
 struct Heartbeat {
     lease: Option<Timestamp>,
     status: Option<Timestamp>,
-    /// Duration of the lease.
+    /// The duration that the node's Lease specifies.
     lease_duration: Duration,
     seen: Instant,
 }
 
 impl NodeLifecycleController {
-    /// The controller and the queue of node names that the caches feed.
+    /// Creates the controller and its work queue, and subscribes the queue to the caches. The keys
+    /// are node names.
     pub(crate) fn new(context: &Context) -> (Arc<Self>, Queue<String>) {
         let queue = Queue::new();
         let caches = &context.caches;
@@ -112,21 +115,24 @@ impl NodeLifecycleController {
                 heartbeat.lease = lease_renew_time(lease);
                 heartbeat.lease_duration = lease_duration(lease);
             });
-            // The first lease starts the timer; later ones only move it.
+            // Only a new Lease needs a pass, which starts the node's timer. A renewal only moves
+            // the deadline.
             old.is_none().then(|| name.to_owned())
         });
         (controller, queue)
     }
 
-    /// Rest of the node's grace period; `None` when it is over.
+    /// Returns the time that remains of the node's grace period, or `None` if the grace period is
+    /// over.
     fn remaining_grace_period(&self, name: &str, node: &Node) -> Option<Duration> {
         let grace = self.context.config.node_monitor_grace;
         let mut heartbeats = self.heartbeats.lock();
-        // A node seen for the first time gets the full grace period: this controller
-        // may have started just now.
+        // A node that is seen for the first time gets the full grace period, because this
+        // controller may have only just started.
         let Some(last) = heartbeats.get_mut(name) else { return Some(grace) };
         let grace = grace.max(last.lease_duration);
-        // A master that missed the end of the period could not hear heartbeats either.
+        // If this pass is very late, the master was probably stopped and could not receive
+        // heartbeats either. So restart the grace period.
         if node_readiness(node) != Readiness::Unknown
             && last.seen.elapsed() > grace.saturating_add(MAX_TIMER_LATENESS)
         {
@@ -144,8 +150,8 @@ impl NodeLifecycleController {
             let message = format!("Node {name} status is now: NodeNotReady");
             self.context.record_event(COMPONENT, node, Normal, "NodeNotReady", message);
         }
-        // Conditions merge by type, so those of other clients stay. The revision protects
-        // a report that has just arrived.
+        // The patch merges conditions by type, so the conditions of other clients are kept. The
+        // `resourceVersion` keeps the patch from overwriting a status report that has just arrived.
         let patch = json!({
             "metadata": { "resourceVersion": node.metadata.resource_version },
             "status": { "conditions": conditions },
@@ -156,8 +162,8 @@ impl NodeLifecycleController {
         ignore_not_found(patched).map(drop).doing(|| format!("mark node {name} as unreachable"))
     }
 
-    /// Whether the node may evict its pods. A node that does so already continues,
-    /// unless no node of the cluster is ready.
+    /// Decides whether the node's pods may be evicted now. If the node's pods are already being
+    /// evicted, that continues, unless no node of the cluster is ready.
     fn decide_eviction(&self, name: &str, node: &Node) -> EvictionDecision {
         let mut zones = self.zones.lock();
         if node_readiness(node) == Readiness::Ready
@@ -175,7 +181,8 @@ impl NodeLifecycleController {
         eviction: EvictionDecision,
     ) -> Result<(), Error> {
         let Some(taints) = plan_taints(node, eviction, meta::now()) else { return Ok(()) };
-        // The revision protects taints that other clients write at the same time.
+        // The `resourceVersion` keeps the patch from overwriting taints that other clients write at
+        // the same time.
         let patch = json!({
             "metadata": { "resourceVersion": node.metadata.resource_version },
             "spec": { "taints": taints },
@@ -185,7 +192,7 @@ impl NodeLifecycleController {
         ignore_not_found(patched).map(drop).doing(|| format!("set taints of node {name}"))
     }
 
-    /// Marks the ready pods of the node as not ready.
+    /// Sets `Ready=False` on all pods of the node that are still ready.
     async fn mark_pods_not_ready(&self, node: &str) -> Result<(), Error> {
         let on_node = self.context.caches.pods.by_index_term(&pods::node_term(node));
         let ready = on_node.iter().filter(|pod| pods::is_ready(pod));
@@ -227,20 +234,21 @@ impl Controller for NodeLifecycleController {
         };
         let grace_left = self.remaining_grace_period(name, &node);
         if grace_left.is_none() && node_readiness(&node) != Readiness::Unknown {
-            // The event of this write queues the next pass, which sets the taints.
+            // The watch event of this write queues the next pass, which sets the taints.
             self.mark_unreachable(name, &node).await?;
             return Ok(Next::OnChange);
         }
-        // The back-off of a failing pass must not outlast the grace period: a late pass
-        // would begin it anew.
+        // Set the timer for the end of the grace period now, because this pass may still fail. Its
+        // back-off could outlast the grace period, and a late pass would restart the grace period.
         if let Some(left) = grace_left {
             self.queue.add_after(name.clone(), left);
         }
         let eviction = self.decide_eviction(name, &node);
-        // Refused taints must not keep the pods in their services.
+        // Do not return an error yet. Even if the taints cannot be written, the pods must be
+        // removed from their Services.
         let tainted = self.write_taints(name, &node, eviction).await;
         if tainted.as_ref().is_err_and(Error::is_expected) {
-            // The cache lags behind, and the node may be ready again.
+            // The cache is stale, and the node may be ready again. So do not mark its pods.
             return tainted.map(|()| Next::OnChange);
         }
         let previous = self.nodes_with_marked_pods.lock().get(name).copied();
@@ -265,7 +273,8 @@ impl Controller for NodeLifecycleController {
     }
 }
 
-/// Updates the node's heartbeat with one of this `age`. Only a changed value counts as a new one.
+/// Applies `update` to the node's last heartbeat. If that changes a value, it counts as a new
+/// heartbeat that arrived `age` ago.
 fn record_heartbeat(
     heartbeats: &Mutex<HashMap<String, Heartbeat>>,
     name: &str,
@@ -287,8 +296,9 @@ fn record_heartbeat(
     }
 }
 
-/// The heartbeat in the condition `Ready`. Other conditions may have writers that outlive
-/// the agent. This controller writes `Unknown`, so that is no heartbeat.
+/// Returns the heartbeat time of the node's condition `Ready`. Other conditions are ignored,
+/// because their writers may keep running after the agent has stopped. The status `Unknown` is not
+/// a heartbeat, because this controller writes it.
 fn ready_heartbeat_time(node: &Node) -> Option<Timestamp> {
     let ready =
         skiff_api::node::condition(node, "Ready").filter(|ready| ready.status != "Unknown")?;

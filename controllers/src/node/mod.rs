@@ -1,5 +1,8 @@
-//! Nodes: pod CIDRs (`ipam`), health (`lifecycle`, which plans with `taints` and
-//! `zones`), and eviction of pods from tainted nodes (`eviction`).
+//! The controllers for Nodes.
+//!
+//! - `ipam` assigns pod CIDRs.
+//! - `lifecycle` monitors the nodes' health, and makes its plans with `taints` and `zones`.
+//! - `eviction` evicts pods from tainted nodes.
 
 mod eviction;
 mod ipam;

@@ -1,8 +1,8 @@
-//! Plans conditions and taints of unhealthy nodes. Pure.
+//! Plans the conditions and the taints of unhealthy nodes. This file does no I/O.
 //!
-//! The conditions of a node without heartbeats become `Unknown`. Conditions in turn
-//! become taints, which keep new pods away (`NoSchedule`) and evict running pods
-//! that do not tolerate them (`NoExecute`). Taints of other clients are left alone.
+//! The conditions of a node without heartbeats become `Unknown`. The conditions then determine the
+//! taints. A `NoSchedule` taint keeps new pods away, and a `NoExecute` taint evicts the running
+//! pods that do not tolerate it. Taints that other clients have set are not changed.
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Node, NodeCondition, Taint};
@@ -11,16 +11,16 @@ use skiff_api::node::{condition, taints};
 use super::zones::EvictionDecision;
 use crate::framework::meta;
 
-/// Key of the taint of a node that reports that it is not ready.
+/// The key of the taint for a node that reports that it is not ready.
 pub(crate) const NOT_READY: &str = "node.kubernetes.io/not-ready";
-/// Key of the taint of a node without heartbeats.
+/// The key of the taint for a node that sends no heartbeats.
 pub(crate) const UNREACHABLE: &str = "node.kubernetes.io/unreachable";
-/// Key of the taint of a cordoned node.
+/// The key of the taint for a cordoned node.
 const UNSCHEDULABLE: &str = "node.kubernetes.io/unschedulable";
 /// The conditions that only the node itself can report.
 const NODE_REPORTED_CONDITIONS: [&str; 4] =
     ["Ready", "MemoryPressure", "DiskPressure", "PIDPressure"];
-/// Conditions that keep new pods away while they hold.
+/// The node conditions that keep new pods away while they are true, each with the key of its taint.
 const CONDITION_TAINTS: [(&str, &str); 4] = [
     ("MemoryPressure", "node.kubernetes.io/memory-pressure"),
     ("DiskPressure", "node.kubernetes.io/disk-pressure"),
@@ -28,29 +28,29 @@ const CONDITION_TAINTS: [(&str, &str); 4] = [
     ("NetworkUnavailable", "node.kubernetes.io/network-unavailable"),
 ];
 
-/// Value of the condition `Ready`.
+/// The value of a node's condition `Ready`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Readiness {
-    /// The node takes pods.
+    /// The node is healthy and accepts pods.
     Ready,
-    /// The node reports that it takes none.
+    /// The node reports that it cannot accept pods, or it has not reported yet.
     NotReady,
     /// The node sends no heartbeats.
     Unknown,
 }
 
-/// The readiness that the node's conditions show.
+/// Returns the readiness that the node's condition `Ready` shows.
 pub(crate) fn node_readiness(node: &Node) -> Readiness {
     match condition(node, "Ready").map(|ready| ready.status.as_str()) {
         Some("True") => Readiness::Ready,
         Some("Unknown") => Readiness::Unknown,
-        // A node without the condition is starting.
+        // A node that has no `Ready` condition yet is still starting.
         Some(_) | None => Readiness::NotReady,
     }
 }
 
-/// The conditions to write for a node without heartbeats; empty when they are
-/// `Unknown` already.
+/// Returns the conditions with the status `Unknown` that must be written for a node without
+/// heartbeats. Conditions that are already `Unknown` are left out.
 pub(crate) fn plan_unknown_conditions(node: &Node, now: Timestamp) -> Vec<NodeCondition> {
     let unknown = |type_: &&str| {
         let observed = condition(node, type_);
@@ -75,13 +75,14 @@ pub(crate) fn plan_unknown_conditions(node: &Node, now: Timestamp) -> Vec<NodeCo
     NODE_REPORTED_CONDITIONS.iter().filter_map(unknown).collect()
 }
 
-/// Whether the node evicts pods because it is not ready.
+/// Returns true if the node has a `NoExecute` taint because it is not ready or unreachable.
 pub(crate) fn has_eviction_taint(node: &Node) -> bool {
     taints(node).iter().any(|taint| is_managed_taint(taint) && taint.effect == "NoExecute")
 }
 
-/// The node's taints after its conditions; `None` when they are right. `eviction`
-/// says whether a node that is not ready may evict its pods.
+/// Returns the taints that the node must have according to its conditions, or `None` if its taints
+/// are already correct. `eviction` decides whether a node that is not ready gets the `NoExecute`
+/// taint.
 pub(crate) fn plan_taints(
     node: &Node,
     eviction: EvictionDecision,
@@ -96,7 +97,8 @@ pub(crate) fn plan_taints(
     };
     if let Some(key) = unready {
         desired.push((key, "NoSchedule"));
-        // A node that has not reported yet has its grace period.
+        // A node that has never reported its status gets no `NoExecute` taint yet, because it is
+        // still within its grace period.
         if eviction == EvictionDecision::Now && condition(node, "Ready").is_some() {
             desired.push((key, "NoExecute"));
         }

@@ -1,12 +1,15 @@
-//! Zones: limit the rate at which unready nodes evict their pods.
+//! Limits the rate at which the pods of unready nodes are evicted in each zone.
 //!
-//! One node without heartbeats is most likely broken. When many stop at once, the
-//! network between them and the control plane is, and their pods still run:
-//! evicting them would turn a lost switch into a lost cluster. So nodes of a zone
-//! get their `NoExecute` taint one after another, few or none while most of the zone
-//! is unready, and none while no node of the cluster is ready. Numbers are upstream's.
+//! If one node stops sending heartbeats, that node is probably broken. If many nodes stop at once,
+//! the network between them and the control plane is probably broken, and their pods are still
+//! running. Evicting all these pods would turn the failure of one switch into the failure of the
+//! cluster.
 //!
-//! Left out: the deprecated `failure-domain.beta.kubernetes.io` labels.
+//! The nodes of a zone therefore get their `NoExecute` taint one after another. While most of a
+//! zone is unready, few nodes or none get the taint. While no node of the cluster is ready, none
+//! gets it. The numbers are the same as in Kubernetes.
+//!
+//! The deprecated labels `failure-domain.beta.kubernetes.io` are not supported.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -17,43 +20,48 @@ use tokio::time::Instant;
 use super::taints::{Readiness, node_readiness};
 use crate::framework::meta;
 
-/// Time between two nodes of a mostly healthy zone.
+/// The time between starting the eviction on one node and on the next, in a zone that is mostly
+/// healthy.
 const EVICTION_INTERVAL: Duration = Duration::from_secs(10);
-/// Time between two nodes of a large zone that is mostly unready.
+/// The time between starting the eviction on one node and on the next, in a large zone that is
+/// mostly unready.
 const SLOW_EVICTION_INTERVAL: Duration = Duration::from_secs(100);
-/// Zones with more nodes than this are large.
+/// A zone with more nodes than this counts as large.
 const LARGE_ZONE_THRESHOLD: usize = 50;
-/// Number of unready nodes that does not indicate a fault of the zone.
+/// Up to this number of unready nodes, a zone always counts as healthy.
 const MAX_HARMLESS_UNREADY_NODES: usize = 2;
-/// Percentage of unready nodes that indicates a fault of the zone.
+/// A zone counts as unhealthy if at least this percentage of its nodes is unready.
 const UNHEALTHY_ZONE_PERCENT: usize = 55;
-/// Label of nodes whose readiness says nothing about their zone.
+/// The label of nodes whose readiness is ignored when the health of their zone is judged.
 const EXCLUDE_DISRUPTION_LABEL: &str = "node.kubernetes.io/exclude-disruption";
 
-/// Whether an unready node evicts its pods.
+/// The decision whether and when the pods of an unready node are evicted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum EvictionDecision {
-    /// It does.
+    /// The pods are evicted now.
     Now,
-    /// It does after this time. Existing taints stay.
+    /// The node must wait for this time before its pods may be evicted. Existing taints are kept.
     In(Duration),
-    /// It does not until other nodes of the zone change.
+    /// The pods are not evicted until the state of other nodes in the zone changes.
     Held,
-    /// It does not, and existing `NoExecute` taints are removed.
+    /// The pods are not evicted because no node of the cluster is ready. Existing `NoExecute`
+    /// taints are removed.
     Off,
 }
 
-/// Rate at which the nodes of a zone may begin to evict.
+/// The rate at which evictions may start on the unready nodes of a zone.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum EvictionRate {
     Every(Duration),
     Never,
 }
 
-/// The nodes of the cluster by zone.
+/// Tracks the readiness of the cluster's nodes by zone, and decides when the eviction on each node
+/// may start.
 #[derive(Debug, Default)]
 pub(crate) struct ZoneEvictionLimiter {
-    /// By name: the zone, whether the node is ready, and whether it counts there.
+    /// For each node name: the node's zone, whether the node is ready, and whether it counts for
+    /// the health of its zone.
     nodes: HashMap<String, (String, bool, bool)>,
     zones: HashMap<String, ZoneState>,
 }
@@ -62,7 +70,7 @@ pub(crate) struct ZoneEvictionLimiter {
 struct ZoneState {
     ready: usize,
     not_ready: usize,
-    /// The last node that began to evict, and the time at which the next one may.
+    /// The node on which an eviction started last, and the earliest time for the next node.
     last_eviction: Option<(String, Instant)>,
 }
 
@@ -71,7 +79,8 @@ impl ZoneState {
         let total = self.ready.saturating_add(self.not_ready);
         let is_mostly_unready =
             self.not_ready.saturating_mul(100) >= total.saturating_mul(UNHEALTHY_ZONE_PERCENT);
-        // A zone without a ready node is cut off; other zones can take its pods.
+        // A zone without any ready node is cut off completely. Evict at the normal rate, because
+        // other zones can take its pods.
         if self.ready == 0 || self.not_ready <= MAX_HARMLESS_UNREADY_NODES || !is_mostly_unready {
             EvictionRate::Every(EVICTION_INTERVAL)
         } else if total > LARGE_ZONE_THRESHOLD {
@@ -83,9 +92,10 @@ impl ZoneState {
 }
 
 impl ZoneEvictionLimiter {
-    /// Updates a node, `None` when it is gone. Returns the unready nodes whose
-    /// eviction this may change, because the rate of their zone did. `grace` is the
-    /// time in which nodes may report after an outage of the whole cluster.
+    /// Records the current state of a node. `node` is `None` if the Node was deleted. Returns the
+    /// unready nodes that need a pass because the eviction rate of their zone has changed.
+    ///
+    /// `grace` is the time that nodes get to report again after an outage of the whole cluster.
     pub(crate) fn update_node(
         &mut self,
         name: &str,
@@ -123,7 +133,8 @@ impl ZoneEvictionLimiter {
         }
         let is_all_unready = self.has_no_ready_node();
         if was_all_unready && !is_all_unready {
-            // The first node is back: the others get time to follow.
+            // The first node is ready again after an outage of the whole cluster. Give the other
+            // nodes time to come back before any eviction starts.
             for zone in self.zones.values_mut() {
                 zone.last_eviction = Some((String::new(), skiff_clock::after(now, grace)));
             }
@@ -138,8 +149,8 @@ impl ZoneEvictionLimiter {
         needs_pass.map(|(name, _)| name.clone()).collect()
     }
 
-    /// Whether an unready node may evict its pods. If so, the next node of the zone
-    /// has to wait.
+    /// Decides whether the eviction on the unready node `name` may start now. If it may, the next
+    /// node of the zone has to wait.
     pub(crate) fn request_eviction(&mut self, name: &str, now: Instant) -> EvictionDecision {
         if self.has_no_ready_node() {
             return EvictionDecision::Off;
@@ -150,7 +161,7 @@ impl ZoneEvictionLimiter {
             return EvictionDecision::Held;
         };
         match &zone.last_eviction {
-            // Its taint has not been written yet.
+            // This node already has permission, but its taint has not been written yet.
             Some((last, _)) if last == name => EvictionDecision::Now,
             Some((_, next)) if *next > now => EvictionDecision::In(next.duration_since(now)),
             _ => {
@@ -160,8 +171,8 @@ impl ZoneEvictionLimiter {
         }
     }
 
-    /// Whether no node of the cluster is ready. The fault is then on the control
-    /// plane's side.
+    /// Returns true if no node of the cluster is ready. The fault is then assumed to be on the
+    /// control plane's side.
     pub(crate) fn has_no_ready_node(&self) -> bool {
         self.zones.values().all(|zone| zone.ready == 0)
     }
@@ -198,7 +209,8 @@ mod tests {
         node
     }
 
-    /// Zone `a` with these numbers of nodes, and one ready node elsewhere.
+    /// Returns a cluster whose zone `a` has these numbers of ready and unready nodes. One more
+    /// ready node is in another zone.
     fn zones_with_nodes(ready: usize, not_ready: usize, now: Instant) -> ZoneEvictionLimiter {
         let mut zones = ZoneEvictionLimiter::default();
         zones.update_node("elsewhere", Some(&node_in_zone("b", true)), now, GRACE);

@@ -1,4 +1,4 @@
-//! Remembers for each quota which kinds have changed since it was counted.
+//! Remembers, for each ResourceQuota, which kinds have changed since the quota was last counted.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -12,10 +12,11 @@ use tokio::time::Instant;
 use crate::framework::cache::Cache;
 use crate::framework::meta::Key;
 
-/// Time after which all kinds are counted again without a change, as upstream.
+/// The interval at which all kinds are counted again, even without a change. Kubernetes uses the
+/// same value.
 const FULL_RECOUNT_INTERVAL: Duration = Duration::from_secs(300);
 
-/// Shortest time between two counts of one quota.
+/// The minimum time between two counts of the same quota.
 const MIN_RECOUNT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The kinds that a pass has to count.
@@ -34,11 +35,12 @@ impl KindsToCount {
     }
 }
 
-/// Cheap to clone.
+/// Tracks which kinds each quota must count in its next pass. Clones are cheap and share their
+/// state.
 #[derive(Clone)]
 pub(super) struct QuotaChangeTracker {
     quotas: Cache<ResourceQuota>,
-    /// A quota that was never counted has no entry.
+    /// The last count of each quota. A quota that was never counted has no entry.
     counted: Arc<Mutex<HashMap<Key, LastCount>>>,
 }
 
@@ -53,7 +55,7 @@ impl QuotaChangeTracker {
         Self { quotas, counted: Arc::default() }
     }
 
-    /// Notes a change of a quota, and returns the quota if it needs a pass.
+    /// Records a change of a ResourceQuota. Returns the quota's key if it needs a pass.
     pub(super) fn record_quota_change(
         &self,
         old: Option<&ResourceQuota>,
@@ -71,7 +73,8 @@ impl QuotaChangeTracker {
         Some(key)
     }
 
-    /// Notes a change of an object, and returns the quotas that count it.
+    /// Records a change of an object in `namespace`. Returns the keys of the quotas that count the
+    /// object's kind.
     pub(super) fn record_object_change(
         &self,
         group: &str,
@@ -91,7 +94,7 @@ impl QuotaChangeTracker {
         keys
     }
 
-    /// Adds work to the quota's next pass.
+    /// Adds the kinds in `more` to those that the quota's next pass must count.
     pub(super) fn add_kinds_to_count(&self, key: &Key, more: KindsToCount) {
         match (self.counted.lock().get_mut(key).map(|counted| &mut counted.due), more) {
             (Some(KindsToCount::Only(kinds)), KindsToCount::Only(more)) => kinds.extend(more),
@@ -100,7 +103,8 @@ impl QuotaChangeTracker {
         }
     }
 
-    /// Hands out the work of a pass, or fails with the time until the next one may run.
+    /// Returns the kinds that a pass must count now, and resets the record of changes. If the last
+    /// count was too recent, returns `Err` with the time until the next pass may run.
     pub(super) fn take_kinds_to_count(&self, key: &Key) -> Result<KindsToCount, Duration> {
         let mut counted = self.counted.lock();
         let now = Instant::now();

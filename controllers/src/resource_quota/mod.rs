@@ -1,22 +1,22 @@
-//! ResourceQuota controller: recounts what the objects of a namespace use.
+//! ResourceQuota controller, which recounts the resources that the objects of a namespace use.
 //!
-//! Reads ResourceQuotas and the kinds that they count. Writes their `status`,
-//! nothing else. Admission adds to `status.used` in the transaction that creates an
-//! object. This controller subtracts deleted objects and ended pods, and counts for
-//! new quotas.
+//! The controller reads ResourceQuotas and the kinds that they count, and writes only the quotas'
+//! `status`. Admission increases `status.used` in the same transaction that creates an object. This
+//! controller subtracts deleted objects and terminated pods, and does the first count for a new
+//! quota.
 //!
-//! A count from caches could miss an object that admission has added already, and
-//! free its share for a second one. So a pass asks the server, first for the quota,
-//! then for the objects, and writes only if the quota has not changed since.
-//! Objects created before the first read are in the lists; objects created later
-//! have changed the quota.
+//! A count from the caches could miss an object that admission has already added, and a second
+//! object could then use the same share of the quota. A pass therefore reads from the API server,
+//! first the quota and then the objects. It writes only if the quota has not changed since that
+//! read. An object that was created before the first read appears in the lists. An object that was
+//! created later has changed the quota.
 //!
-//! A pass counts only the kinds in which something was deleted or changed, and all kinds for
-//! a new spec and every five minutes. It runs at most once a second, reads page by page and
-//! keeps only sums.
+//! A pass counts only the kinds in which an object was deleted or changed. All kinds are counted
+//! after a change of the quota's spec, and every five minutes. A pass runs at most once per second.
+//! It reads the lists page by page and keeps only the sums.
 //!
-//! As upstream, a change of the status alone queues no pass. The next count of all kinds
-//! repairs a status that another client overwrote.
+//! As in Kubernetes, a change of the status alone queues no pass. If another client overwrites the
+//! status, the next count of all kinds repairs it.
 
 mod changes;
 
@@ -41,11 +41,11 @@ use crate::framework::pods;
 use crate::framework::queue::Queue;
 use crate::framework::runner::{Controller, Next};
 
-/// Number of objects per page of a list.
+/// The number of objects that are requested in each page of a list.
 const PAGE_SIZE: u32 = 500;
 
-/// Callback for every deleted object: group and plural name of its kind, and its
-/// namespace.
+/// A callback that is called for every deleted object. Its arguments are the object's API group,
+/// the plural name of its resource, and its namespace.
 pub(crate) type DeletionCallback = Arc<dyn Fn(&str, &str, &str) + Send + Sync>;
 
 pub(crate) struct ResourceQuotaController {
@@ -54,7 +54,7 @@ pub(crate) struct ResourceQuotaController {
 }
 
 impl ResourceQuotaController {
-    /// The controller and the queue that the caches feed.
+    /// Creates the controller and its work queue, and subscribes the queue to the caches.
     pub(crate) fn new(context: &Context) -> (Arc<Self>, Queue<Key>) {
         let queue = Queue::new();
         let caches = &context.caches;
@@ -86,7 +86,8 @@ impl ResourceQuotaController {
         (Arc::new(Self { context: context.clone(), changes }), queue)
     }
 
-    /// A callback that queues the quotas which count a deleted object.
+    /// Returns a callback for deleted objects, which queues the quotas that count the object's
+    /// kind.
     pub(crate) fn deletion_callback(&self, queue: &Queue<Key>) -> DeletionCallback {
         let queue = queue.clone();
         let changes = self.changes.clone();
@@ -98,8 +99,9 @@ impl ResourceQuotaController {
         })
     }
 
-    /// The resource under which a kind is served now. Only built-in kinds never change.
-    /// `discovered` keeps the server's answer for the other kinds of a pass.
+    /// Returns the API resource under which a kind is currently served, or `None` if it is not
+    /// served as a namespaced resource. Built-in kinds never change, but other kinds need API
+    /// discovery. `discovered` caches its result for the rest of the pass.
     async fn resolve_api_resource(
         &self,
         (group, plural): &quota::Kind,
@@ -119,8 +121,8 @@ impl ResourceQuotaController {
         Ok(found.map(|kind| kind.resource.clone()))
     }
 
-    /// Usage of the objects of one kind. `hard` is the part of the quota that
-    /// concerns this kind.
+    /// Lists the objects of one kind in the namespace, and returns their total usage. `hard`
+    /// contains the quota's limits that apply to this kind.
     async fn count_usage_of_kind(
         &self,
         namespace: &str,
@@ -157,7 +159,7 @@ impl ResourceQuotaController {
         }
     }
 
-    /// Counts the kinds that are due, and writes the status.
+    /// Recounts the usage of the kinds in `due`, and writes the quota's status if it has changed.
     async fn recount_and_write_status(&self, key: &Key, due: &KindsToCount) -> Result<Next, Error> {
         let api: Api<ResourceQuota> = Api::namespaced(self.context.client.clone(), &key.namespace);
         let quota = ignore_not_found(api.get(&key.name).await)
@@ -171,7 +173,8 @@ impl ResourceQuotaController {
         let hard = quota::parse(&spec["hard"]);
         let now = meta::now();
         let observed = serde_json::to_value(&quota.status).map_err(unreadable)?;
-        // The cache may not have the new limits yet.
+        // If the limits have changed, count all kinds. `due` may not say so, because the cache may
+        // not show the new limits yet.
         let has_new_limits = quota::parse(&observed["hard"]) != hard;
         let mut used = quota::parse(&observed["used"]);
         used.retain(|name, _| hard.contains_key(name) && quota::kind_of(name).is_some());
@@ -187,7 +190,8 @@ impl ResourceQuotaController {
                     used.retain(|name, _| !kind_limits.contains_key(name));
                     used.extend(counted);
                 }
-                // A kind that cannot be listed keeps its numbers, and holds up no other.
+                // If a kind cannot be listed, keep its previous usage and continue with the other
+                // kinds.
                 Err(err) => outcome = Err(err),
             }
         }
@@ -215,12 +219,14 @@ impl Controller for ResourceQuotaController {
     }
 }
 
-/// Whether the status has these values already, in any spelling.
+/// Returns true if the status already contains these quantities. The notation may differ, as in
+/// `1Gi` and `1024Mi`.
 fn is_status_up_to_date(status: &Value, hard: &Usage, used: &Usage) -> bool {
     quota::parse(&status["hard"]) == *hard && quota::parse(&status["used"]) == *used
 }
 
-/// Whether the pod has ended, was resized, or has moved to the scope `Terminating`.
+/// Returns true if the pod's quota usage may have changed, because the pod has terminated, was
+/// resized, or has moved to the quota scope `Terminating`.
 fn needs_recount(old: &Pod, new: &Pod) -> bool {
     fn actual_resources(pod: &Pod) -> impl Iterator<Item = &ResourceRequirements> {
         let main = pod.status.iter().flat_map(|status| status.container_statuses.iter().flatten());
@@ -231,7 +237,7 @@ fn needs_recount(old: &Pod, new: &Pod) -> bool {
         || actual_resources(old).zip(actual_resources(new)).any(|(old, new)| old != new)
 }
 
-/// The parts of a service that quotas count.
+/// Returns the fields of a Service that quotas count: its type and its number of ports.
 fn type_and_port_count(service: &Service) -> Option<(Option<&str>, usize)> {
     let spec = service.spec.as_ref()?;
     Some((spec.type_.as_deref(), spec.ports.as_ref().map_or(0, Vec::len)))

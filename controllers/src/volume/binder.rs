@@ -1,5 +1,5 @@
-//! PersistentVolume controller: binds claims and volumes, and reclaims volumes whose
-//! claim is gone.
+//! PersistentVolume controller, which binds claims to volumes, and reclaims the volumes whose claim
+//! was deleted.
 
 use std::sync::Arc;
 
@@ -33,16 +33,18 @@ use crate::framework::meta::{self, Key};
 use crate::framework::queue::Queue;
 use crate::framework::runner::{Controller, Next};
 
-/// The controller's name in events.
+/// The name under which this controller appears as the source of Events.
 const COMPONENT: &str = "persistentvolume-controller";
-/// The same annotation as [`PROVISIONER`], which older provisioners look for.
+/// The beta name of the annotation [`PROVISIONER`]. Older provisioners look for this name.
 const BETA_PROVISIONER: &str = "volume.beta.kubernetes.io/storage-provisioner";
-/// Annotation by a resizer: the size of a file system that a node has yet to expand.
+/// The annotation in which a CSI resizer records the old size of a file system that a node still
+/// has to expand.
 const PRE_RESIZE_CAPACITY: &str = "volume.alpha.kubernetes.io/pre-resize-capacity";
-/// Number of passes that may wait for a deletion or for a NAS. New claims need passes too.
+/// The maximum number of passes that may wait at the same time for a directory's deletion or for a
+/// NAS. The limit leaves room for the passes of new claims.
 const MAX_SLOW_OPERATIONS: usize = 12;
 
-/// Subject of a pass.
+/// The claim or the volume that one pass reconciles.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) enum BinderTask {
     Claim(Key),
@@ -67,12 +69,13 @@ pub(crate) struct VolumeBinder {
     context: Context,
     local: LocalProvisioner,
     slow_operations: Semaphore,
-    /// Otherwise another program binds and releases, and this is its external provisioner.
+    /// True if this controller binds and releases volumes. If false, an external controller does
+    /// that, and this controller acts only as the provisioner of Skiff's StorageClasses.
     binds: bool,
 }
 
 impl VolumeBinder {
-    /// The controller and the queue that the caches feed.
+    /// Creates the controller and its work queue, and subscribes the queue to the caches.
     pub(crate) fn new(context: &Context, binds: bool) -> (Arc<Self>, Queue<BinderTask>) {
         let queue = Queue::new();
         let caches = &context.caches;
@@ -82,7 +85,8 @@ impl VolumeBinder {
             let Some(claim) = new.or(old) else { return Vec::new() };
             let key = Key::of(&claim.metadata);
             let mut tasks = volume_tasks(&volumes.by_index_term(&claim_ref_term(&key)));
-            // Its clones wait until it is bound.
+            // Claims that clone this claim wait until it is bound, so they need a pass when its
+            // phase changes.
             if old.is_some_and(|old| claim_phase(old) != claim_phase(claim)) {
                 tasks.extend(tasks_for_matching_claims(&claims, |other| {
                     source_claim(other).as_ref() == Some(&key)
@@ -98,8 +102,8 @@ impl VolumeBinder {
                 tasks.push(BinderTask::Volume(Key::of(&volume.metadata)));
                 tasks.extend(claim_key(volume).map(BinderTask::Claim));
             }
-            // An unbound claim may wait for a free volume. A claim may have lost a
-            // deleted one.
+            // If the volume is free, an unbound claim may be waiting for it. If the volume was
+            // deleted, a bound claim may have lost it.
             if new.is_none_or(|volume| bound_claim_uid(volume).is_none()) {
                 tasks.extend(tasks_for_matching_claims(&claims, |claim| {
                     claim_phase(claim) != Some("Bound")
@@ -112,14 +116,15 @@ impl VolumeBinder {
         queue.watches(&caches.storage_classes, move |old, new| {
             let name = new.or(old).map(|class| meta::name(&class.metadata));
             tasks_for_matching_claims(&claims, |claim| {
-                // A claim that names no class may get this one by default.
+                // A claim that specifies no StorageClass may get this class as the default.
                 claim_phase(claim) != Some("Bound")
                     && class_of_claim(claim).is_none_or(|class| Some(class) == name)
             })
         });
         let volumes = caches.volumes.clone();
         queue.watches(&caches.nodes, move |old, new| {
-            // Now the directories of released volumes can be deleted, or are gone.
+            // When a node becomes ready, the directories of its released volumes can be deleted.
+            // When a Node is deleted, these directories are gone.
             let is_ready_again_or_deleted =
                 new.is_none_or(|node| is_ready(node) && !old.is_some_and(|old| is_ready(old)));
             let mut released = if is_ready_again_or_deleted { volumes.all() } else { Vec::new() };
@@ -142,7 +147,8 @@ impl VolumeBinder {
     }
 
     async fn reconcile_claim(&self, claim: &PersistentVolumeClaim) -> Result<Next, Error> {
-        // A claim that is being deleted gets no new volume, but keeps the one that pods use.
+        // A terminating claim gets no new volume. If it is already bound, it keeps its volume,
+        // because pods may still use it.
         let is_bound = meta::annotation(&claim.metadata, BIND_COMPLETED).is_some();
         if meta::is_deleting(&claim.metadata) && !is_bound {
             return Ok(Next::OnChange);
@@ -170,7 +176,7 @@ impl VolumeBinder {
                 }
             }
             claim::ClaimPlan::SetDefaultClass(name) => {
-                // The event of this write queues the next pass.
+                // The watch event of this write queues the next pass.
                 let patch = json!({"spec": {"storageClassName": name}});
                 self.context.patch(claim, patch, false).await?;
             }
@@ -206,7 +212,7 @@ impl VolumeBinder {
             let annotations = json!({PROVISIONER: provisioner, BETA_PROVISIONER: provisioner});
             let patch = json!({"metadata": {"annotations": annotations}});
             self.context.patch(claim, patch, false).await?;
-            // The event of this write queues the next pass.
+            // The watch event of this write queues the next pass.
             return Ok(());
         }
         if is_built_in(provisioner) {
@@ -225,7 +231,8 @@ impl VolumeBinder {
         Ok(())
     }
 
-    /// The four writes of a binding. Those that are done already are skipped.
+    /// Binds `claim` to `volume` with up to four writes: the volume's `claimRef` and phase, and
+    /// then the claim's `volumeName` and phase. Writes that were already done are skipped.
     async fn bind_claim_to_volume(
         &self,
         claim: &PersistentVolumeClaim,
@@ -280,7 +287,7 @@ impl VolumeBinder {
     async fn reconcile_volume(&self, volume: &PersistentVolume) -> Result<Next, Error> {
         let claim = claim_key(volume).and_then(|key| self.context.caches.claims.get(&key));
         if let Some(finalizers) = local::plan_finalizers(volume) {
-            // The event of this write queues the next pass.
+            // The watch event of this write queues the next pass.
             let patch = json!({"metadata": {"finalizers": finalizers}});
             self.context.patch(volume, patch, false).await?;
             return Ok(Next::OnChange);
@@ -303,7 +310,7 @@ impl VolumeBinder {
                     self.set_volume_phase(volume, "Bound", "").await?;
                 }
             }
-            // The claim's pass was queued together with this one.
+            // The claim's pass continues the binding. It was queued together with this pass.
             bound::VolumePlan::LeaveToClaim => {}
             bound::VolumePlan::Unbind => {
                 let mut patch = json!({"spec": {"claimRef": null}});
@@ -320,8 +327,9 @@ impl VolumeBinder {
         Ok(Next::OnChange)
     }
 
-    /// Plans again with the server's objects, since a deleted directory does not come back:
-    /// the caches may lag behind a new binding or a change of the policy.
+    /// Releases a volume whose claim is gone, and applies its reclaim policy. The plan is first
+    /// made again with objects from the API server, because a deleted directory cannot be restored.
+    /// The caches may not yet show a new binding or a change of the policy.
     async fn release_volume(&self, cached: &PersistentVolume) -> Result<Next, Error> {
         let key = Key::of(&cached.metadata);
         let live = self.fetch_from_server::<PersistentVolume>(&key).await?;
@@ -349,7 +357,8 @@ impl VolumeBinder {
         }
         match reclaim {
             ReclaimAction::LeaveToProvisioner | ReclaimAction::Retain => {}
-            // The node's return queues the next pass.
+            // The directory's node is not available now. The next pass is queued when the node is
+            // ready again.
             ReclaimAction::DeleteDirectory if !self.local.can_delete_directory(&volume) => {}
             ReclaimAction::DeleteDirectory => {
                 let busy = |_| Error::Unfinished(format!("volume {key} waits for other deletions"));
@@ -374,7 +383,9 @@ impl VolumeBinder {
         Ok(Next::OnChange)
     }
 
-    /// Keeps the files of a volume whose claim is unknown, even if its object is deleted.
+    /// Keeps the files of a volume whose claim is unknown in this cluster, even if the
+    /// PersistentVolume is deleted. If the volume is not terminating, records a warning Event on
+    /// the volume and on `same_name_claim`.
     async fn keep_files_of_unknown_claim(
         &self,
         volume: &PersistentVolume,

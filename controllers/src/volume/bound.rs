@@ -1,8 +1,10 @@
-//! Plans a pass for a volume: binding and reclaim policy. Pure.
+//! Plans a pass for a PersistentVolume, based on its binding and its reclaim policy. This file does
+//! no I/O.
 //!
-//! Files are deleted under the policy `Delete`, and those of an unfinished volume under any policy.
-//! The binder first confirms with the server that the claim is gone or has another volume. It
-//! keeps a volume that may come from saved objects.
+//! A volume's files are deleted if its policy is `Delete`. The files of a volume whose preparation
+//! never finished are deleted under any policy. Before that, the binder confirms with the API
+//! server that the claim is gone or has another volume. The binder keeps a volume that may have
+//! been imported from saved manifests.
 
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use skiff_api::volume::{BOUND_BY_CONTROLLER, PROVISIONED_BY, is_built_in};
@@ -13,38 +15,40 @@ use crate::framework::meta;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum VolumePlan {
-    /// It is free, or reserved for a claim that does not exist yet.
+    /// The volume is free, or is reserved by name for a claim that is not bound to it yet.
     Available,
-    /// It is bound, and its claim names it.
+    /// The volume and its claim refer to each other.
     Bound,
-    /// Its claim does not name it yet: the claim's pass continues the binding.
+    /// The claim does not refer to the volume yet. The claim's pass continues the binding.
     LeaveToClaim,
-    /// Its claim is gone: release it and apply its policy.
+    /// The volume's claim is gone. Release the volume and apply its reclaim policy.
     Release(ReclaimAction),
-    /// Its claim has another volume: remove the reference to the claim.
+    /// The volume's claim is bound to another volume. Remove the reference to the claim.
     Unbind,
 }
 
-/// The reclaim policy of a volume whose claim is gone.
+/// The action that the reclaim policy requires for a volume whose claim is gone.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ReclaimAction {
-    /// Keep it for a person to look at.
+    /// Keep the volume, so that an administrator can decide what to do with it.
     Retain,
-    /// Delete the directory on its node, then the object.
+    /// Delete the volume's directory on its node, and then delete the PersistentVolume.
     DeleteDirectory,
-    /// Leave it to an external provisioner.
+    /// Leave the deletion to an external provisioner.
     LeaveToProvisioner,
-    /// Report this error: Skiff does not support its policy.
+    /// Skiff cannot apply the volume's reclaim policy. Report this error message.
     Unsupported(&'static str),
 }
 
-/// Plans a pass for `volume`. `claim` is the claim with the name in its `claimRef`.
+/// Plans a pass for `volume`. `claim` is the claim that currently has the name in the volume's
+/// `claimRef`, if there is one.
 pub(super) fn plan_volume(
     volume: &PersistentVolume,
     claim: Option<&PersistentVolumeClaim>,
 ) -> VolumePlan {
     let Some(uid) = bound_claim_uid(volume) else { return VolumePlan::Available };
-    // A later claim of the same name has another uid.
+    // Compare the uids, because the claim may have been deleted and created again with the same
+    // name.
     let Some(claim) = claim.filter(|claim| meta::uid(&claim.metadata) == uid) else {
         return VolumePlan::Release(plan_reclaim(volume));
     };
@@ -66,7 +70,8 @@ pub(super) fn plan_reclaim(volume: &PersistentVolume) -> ReclaimAction {
     let policy = spec.and_then(|spec| spec.persistent_volume_reclaim_policy.as_deref());
     let provisioner = meta::annotation(&volume.metadata, PROVISIONED_BY);
     match (policy.unwrap_or("Retain"), provisioner) {
-        // No pod has written to it, and no claim may get it.
+        // An unfinished volume is deleted under any policy, because no pod has written to it and no
+        // claim may be bound to it.
         (_, Some(provisioner)) if is_built_in(provisioner) && is_unfinished(volume) => {
             ReclaimAction::DeleteDirectory
         }
@@ -83,8 +88,9 @@ pub(super) fn plan_reclaim(volume: &PersistentVolume) -> ReclaimAction {
     }
 }
 
-/// Whether the reference to a missing claim may come from saved objects, whose uids no cluster
-/// takes over. Then nobody has deleted that claim here. `same_name_claim` has its name now.
+/// Returns true if the volume may have been imported from saved manifests. A cluster gives imported
+/// objects new uids, so the volume's `claimRef` then matches no claim, although nobody has deleted
+/// that claim here. `same_name_claim` is the claim that currently has the name in `claimRef`.
 pub(super) fn may_be_imported(
     volume: &PersistentVolume,
     same_name_claim: Option<&PersistentVolumeClaim>,
@@ -93,7 +99,8 @@ pub(super) fn may_be_imported(
         .is_some_and(|claim| claim.metadata.uid.as_deref() == bound_claim_uid(volume));
     let claim_refers_to_volume =
         same_name_claim.and_then(volume_name) == Some(meta::name(&volume.metadata));
-    // The server drops the status of a new object.
+    // The API server drops the status of a new object, so the phase `Bound` shows that the volume
+    // was bound in this cluster.
     let was_bound = volume_phase(volume) == Some("Bound");
     if has_matching_uid || is_unfinished(volume) || is_released(volume) {
         return false;
@@ -101,12 +108,12 @@ pub(super) fn may_be_imported(
     claim_refers_to_volume || !was_bound
 }
 
-/// Whether the controller wrote the volume's reference to its claim.
+/// Returns true if the controller, and not a user, wrote the volume's `claimRef`.
 pub(super) fn is_bound_by_controller(volume: &PersistentVolume) -> bool {
     meta::annotation(&volume.metadata, BOUND_BY_CONTROLLER).is_some()
 }
 
-/// Whether the volume's phase shows that its claim is gone.
+/// Returns true if the volume's phase (`Released` or `Failed`) shows that its claim is gone.
 pub(super) fn is_released(volume: &PersistentVolume) -> bool {
     matches!(volume_phase(volume), Some("Released" | "Failed"))
 }

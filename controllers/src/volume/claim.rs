@@ -1,5 +1,5 @@
-//! Plans a pass for a claim. Pure. The cases, their order and their messages are
-//! upstream's (`pkg/controller/volume/persistentvolume`).
+//! Plans a pass for a PersistentVolumeClaim. This file does no I/O. The cases, their order and
+//! their messages are the same as in Kubernetes (`pkg/controller/volume/persistentvolume`).
 
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::StorageClass;
@@ -17,22 +17,23 @@ use crate::framework::meta;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum ClaimPlan {
-    /// Bind it to the volume of this name.
+    /// Bind the claim to the volume with this name.
     Bind(String),
-    /// Set this default class: there was none when the claim was created.
+    /// Give the claim this default StorageClass. There was no default class when the claim was
+    /// created.
     SetDefaultClass(String),
-    /// Let its class's provisioner create a volume.
+    /// Let the provisioner of the claim's StorageClass create a volume.
     Provision,
-    /// Wait, and record an event with the reason.
+    /// Leave the claim pending, and record an Event with the reason.
     Wait(Notice),
-    /// Wait without an event.
+    /// Leave the claim pending without recording an Event.
     WaitQuietly,
-    /// Report that it has lost its volume for good.
+    /// Report that the claim has permanently lost its volume.
     Lost(Notice),
 }
 
-/// Plans a pass for `claim`, given all volumes, its class if that exists, and the name
-/// of the default class.
+/// Plans a pass for `claim`. `volumes` contains all volumes, `class` is the claim's StorageClass if
+/// it exists, and `default` is the name of the default StorageClass.
 pub(super) fn plan_claim(
     claim: &PersistentVolumeClaim,
     volumes: &[&PersistentVolume],
@@ -47,13 +48,14 @@ pub(super) fn plan_claim(
     }
     match requested_volume {
         None => plan_unbound_claim(claim, volumes, class, default),
-        // The volume may still be created.
+        // The requested volume does not exist, but it may still be created.
         Some((_, None)) => ClaimPlan::WaitQuietly,
         Some((name, Some(volume))) => plan_claim_with_volume_name(claim, name, volume),
     }
 }
 
-/// Plans for a claim whose binding was complete: it can only be kept or lost.
+/// Plans for a claim whose binding was completed earlier. Such a claim either keeps its volume or
+/// is lost.
 fn plan_bound_claim(
     claim: &PersistentVolumeClaim,
     requested_volume: Option<(&str, Option<&PersistentVolume>)>,
@@ -69,7 +71,8 @@ fn plan_bound_claim(
             "ClaimLost",
             "Bound claim has lost its PersistentVolume. Data on the volume is lost!",
         ),
-        // Anybody can annotate a claim as bound, so a reservation for another one holds.
+        // Any user can annotate a claim as bound. So if the volume is reserved for another claim,
+        // that reservation wins.
         Some((_, Some(volume))) if claim_key(volume).is_some() && !is_bound_to(volume, claim) => {
             lost(
                 "ClaimMisbound",
@@ -110,12 +113,14 @@ fn plan_unbound_claim(
     let waits_for_consumer =
         class.is_some_and(|class| class.volume_binding_mode.as_deref() == Some(WAIT_FOR_CONSUMER));
     let delayed = waits_for_consumer && meta::annotation(&claim.metadata, SELECTED_NODE).is_none();
-    // Only the scheduler knows which free volumes the pod can reach. But it does not
-    // choose again when Skiff's provisioner refuses the claim, so any volume is better then.
+    // With `WaitForFirstConsumer`, the scheduler chooses among the free volumes, because only it
+    // knows which of them the pod can reach. But the scheduler does not choose again if Skiff's
+    // provisioner refuses the claim. In that case, any free volume is better than none.
     let refused = class.is_some_and(|class| {
         is_built_in(&class.provisioner) && local::unsupported_claim_reason(claim, class).is_some()
     });
-    // A free volume lacks the source's data. A selector asks for one all the same.
+    // A clone must not get a free volume, because that volume lacks the source's data. The
+    // exception is a claim with a selector, which explicitly requests an existing volume.
     let needs_data = class.is_some_and(|class| is_built_in(&class.provisioner))
         && claim
             .spec
@@ -154,7 +159,7 @@ fn plan_unbound_claim(
             "ProvisioningFailed",
             messages::not_found("storageclass.storage.k8s.io", name),
         )),
-        // A class for volumes that users create.
+        // This StorageClass provisions nothing. It is meant for volumes that users create manually.
         Some(class) if class.provisioner == "kubernetes.io/no-provisioner" => {
             ClaimPlan::Wait(Notice::new(
                 Warning,

@@ -1,10 +1,13 @@
-//! Volume recorder: notes in a provisioned volume that its node has created the directory.
+//! Volume recorder, which records in a provisioned PersistentVolume that its node has created the
+//! volume's directory.
 //!
-//! Reads volumes, nodes and pods, and asks agents. Writes the annotation [`CREATED`], by which
-//! an agent tells a lost volume from an unused one. Nodes may not write volumes themselves.
+//! The controller reads volumes, nodes and pods, and sends requests to agents. It writes the
+//! annotation [`CREATED`], with which an agent can distinguish a lost volume from a volume that was
+//! never used. A controller is needed because nodes may not write PersistentVolumes.
 //!
-//! It only observes. Creating a directory could put an empty one in the place of a disk that is
-//! not mounted. Every creation is followed by a change of the volume or of a pod's status.
+//! The controller only observes, and never creates a directory. If it did, it could create an empty
+//! directory in the place of a disk that is not mounted. It needs no polling, because each creation
+//! of a directory is followed by a change of the volume or of a pod's status.
 
 use std::sync::Arc;
 
@@ -24,13 +27,14 @@ use crate::framework::pods;
 use crate::framework::queue::Queue;
 use crate::framework::runner::{Controller, Next};
 
-/// The volume recorder. Its keys are those of volumes.
+/// The controller that records which volumes' directories have been created. Each queue key
+/// identifies a PersistentVolume.
 pub(crate) struct VolumeRecorder {
     context: Context,
 }
 
 impl VolumeRecorder {
-    /// The controller and the queue that the caches feed.
+    /// Creates the controller and its work queue, and subscribes the queue to the caches.
     pub(crate) fn new(context: &Context) -> (Arc<Self>, Queue<Key>) {
         let queue = Queue::new();
         let caches = &context.caches;
@@ -62,7 +66,9 @@ impl VolumeRecorder {
             let names = names.map_err(|error| Error::Invalid(error.to_string()))?;
             return Ok(names.iter().any(|directory| directory == name));
         }
-        // An older agent tells only of files. The restart that upgrades it may lose the disk.
+        // An older agent lacks that route, and can only report whether the volume has files. If it
+        // reports none, retry, because the disk may be lost during the restart that upgrades the
+        // agent.
         let response =
             self.get_from_agent(url(node, name, "/hasFiles", None)).await?.unwrap_or_default();
         match serde_json::from_str(response.lines().last().unwrap_or_default()) {
@@ -71,7 +77,8 @@ impl VolumeRecorder {
         }
     }
 
-    /// An agent's answer; `None` if it lacks the route.
+    /// Sends a GET request for `path` to an agent, and returns the response body. Returns `None` if
+    /// the agent does not have this route.
     async fn get_from_agent(&self, path: String) -> Result<Option<String>, Error> {
         let request = Request::get(&path).body(Vec::new());
         let request = request.map_err(|error| Error::Invalid(error.to_string()))?;
@@ -107,7 +114,8 @@ fn keys_of_unrecorded_volumes(
     lacking.map(|volume| Key::of(&volume.metadata)).collect()
 }
 
-/// Leaves out a volume that the binder or a transfer is about to write.
+/// Returns true if the volume is stored on a node and lacks the annotation `CREATED`. Returns false
+/// for a volume that the binder or a transfer is about to write.
 fn lacks_created_annotation(volume: &PersistentVolume) -> bool {
     let is_settled = volume_phase(volume) != Some("Pending") && blocked(volume).is_none();
     home(volume).is_some() && !was_created(volume) && is_settled

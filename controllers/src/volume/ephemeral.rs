@@ -1,9 +1,9 @@
-//! Ephemeral volume controller: creates the claims of pods with a
-//! `volumeClaimTemplate`, named after pod and volume.
+//! Ephemeral volume controller, which creates a claim for each pod volume that has a
+//! `volumeClaimTemplate`. The claim is named after the pod and the volume.
 //!
-//! The pod owns the claim, so that both are deleted together. An existing claim of
-//! that name with another owner is left alone: the scheduler and the node's agent
-//! reject it for the pod, and this controller records an event.
+//! The pod owns the claim, so that both are deleted together. If a claim with that name exists and
+//! has another owner, it is not changed. The scheduler and the node's agent refuse to use that
+//! claim for the pod, and this controller records an Event.
 
 use std::sync::Arc;
 
@@ -21,25 +21,25 @@ use crate::framework::queue::Queue;
 use crate::framework::runner::{Controller, Next};
 use crate::framework::triggers::keys_of_selecting_objects;
 
-/// The controller's name in events.
+/// The name under which this controller appears as the source of Events.
 const COMPONENT: &str = "ephemeral-volume-controller";
 
 pub(crate) struct EphemeralVolumeController {
     context: Context,
 }
 
-/// The plan for one volume of a pod.
+/// The action for one ephemeral volume of a pod.
 #[derive(Debug, Clone, PartialEq)]
 enum EphemeralClaimPlan {
-    /// Nothing: its claim exists.
+    /// Do nothing, because the volume's claim exists and belongs to the pod.
     Keep,
     Create(Box<PersistentVolumeClaim>),
-    /// Report that a claim with another owner has this name.
+    /// Report that a claim with this name exists but has another owner.
     NameTaken(String),
 }
 
-/// Plans for `volume` of `pod`. `existing` is the existing claim of its name. `None` for
-/// a volume of another type.
+/// Plans the claim for one `volume` of `pod`. `existing` is the claim that already has the required
+/// name, if any. Returns `None` if the volume is not an ephemeral volume.
 fn plan_ephemeral_claim(
     pod: &Pod,
     volume: &Volume,
@@ -71,7 +71,8 @@ fn plan_ephemeral_claim(
     Some(EphemeralClaimPlan::Create(Box::new(claim)))
 }
 
-/// The ephemeral volumes of a pod, none if it has ended or is being deleted.
+/// Returns the pod's ephemeral volumes. A terminated or terminating pod needs no claims, so none
+/// are returned for it.
 fn volumes_needing_claims(pod: &Pod) -> impl Iterator<Item = &Volume> {
     let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
     let is_finished = meta::is_deleting(&pod.metadata) || pods::is_terminal(pod);
@@ -79,7 +80,7 @@ fn volumes_needing_claims(pod: &Pod) -> impl Iterator<Item = &Volume> {
 }
 
 impl EphemeralVolumeController {
-    /// The controller and the queue that the caches feed.
+    /// Creates the controller and its work queue, and subscribes the queue to the caches.
     pub(crate) fn new(context: &Context) -> (Arc<Self>, Queue<Key>) {
         let queue = Queue::new();
         let caches = &context.caches;
@@ -87,7 +88,8 @@ impl EphemeralVolumeController {
             let pod = new.filter(|pod| volumes_needing_claims(pod).next().is_some());
             pod.map(|pod| Key::of(&pod.metadata))
         });
-        // A deleted claim was the pod's own, or had taken its name.
+        // When a claim is deleted, a pod may need a new claim of that name. The deleted claim
+        // either belonged to the pod, or was blocking the name.
         let pods = caches.pods.clone();
         queue.watches(&caches.claims, move |old, new| {
             let deleted = old.filter(|_| new.is_none());
@@ -109,7 +111,8 @@ impl EphemeralVolumeController {
                 let api = self.context.api_in::<PersistentVolumeClaim>(namespace);
                 let created = api.create(&PostParams::default(), &claim).await;
                 if created.as_ref().is_err_and(is_already_exists) {
-                    // The cache lags behind; it will show the owner of the claim.
+                    // The claim exists, but the cache is stale. Retry later, when the cache shows
+                    // who owns the claim.
                     return Err(Error::Unfinished(format!("claim {name} is not in the cache yet")));
                 }
                 created.doing(|| format!("create PVC {name}"))?;

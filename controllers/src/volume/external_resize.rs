@@ -1,4 +1,5 @@
-//! Reports claims that wait for the resizer of a driver, which does all the work.
+//! Records Events for claims whose expansion Skiff does not perform. Such a claim usually waits for
+//! the resizer of a CSI driver, which does all the work.
 
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use skiff_api::quantity::Quantity;
@@ -9,7 +10,8 @@ use crate::framework::context::Context;
 use crate::framework::events::Severity;
 use crate::framework::meta::{self, Key};
 
-/// Records an Event whenever a claim asks for more than such a volume has.
+/// Subscribes to the cache of claims. Records an Event whenever a claim starts to request more
+/// storage than it has, unless Skiff expands its volume itself.
 pub(crate) fn report_external_resizes(context: &Context) {
     let volumes = context.caches.volumes.clone();
     let events = context.events.clone();
@@ -27,7 +29,8 @@ pub(crate) fn report_external_resizes(context: &Context) {
     });
 }
 
-/// The message about the expansion of a volume, unless Skiff does that itself.
+/// Returns the severity and the message of the Event that explains who will expand the volume.
+/// Returns `None` if Skiff expands the volume itself.
 fn expansion_event(volume: &PersistentVolume) -> Option<(Severity, &'static str)> {
     match meta::annotation(&volume.metadata, PROVISIONED_BY) {
         Some(provisioner) if is_built_in(provisioner) => None,

@@ -1,10 +1,14 @@
-//! Local provisioner: volumes that are directories on nodes.
+//! Local provisioner, which provides volumes that are directories on nodes.
 //!
-//! The object names the directory and the node; the node's agent creates the
-//! directory when a pod first mounts it. To delete it, this controller asks the agent
-//! through the API server, `DELETE /api/v1/nodes/NODE/proxy/localVolumes/NAME`; until
-//! then a finalizer keeps the object. The directory of a node that has left the
-//! cluster counts as deleted. Volumes of the provisioner in `shared` take the same steps.
+//! The PersistentVolume specifies the directory and the node. The node's agent creates the
+//! directory when a pod first mounts it.
+//!
+//! To delete the directory, this controller sends
+//! `DELETE /api/v1/nodes/NODE/proxy/localVolumes/NAME` to the agent through the API server. Until
+//! that succeeds, a finalizer keeps the PersistentVolume. If the node has left the cluster, the
+//! directory counts as deleted.
+//!
+//! The volumes of the provisioner in the module `shared` go through the same steps.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -34,28 +38,30 @@ use crate::framework::error::{Doing, Error, is_already_exists};
 use crate::framework::events::Severity;
 use crate::framework::meta::{self, Key};
 
-/// Finalizer that keeps the object until its directory is deleted; the name is
-/// upstream's.
+/// The finalizer that keeps a PersistentVolume until its directory is deleted. Kubernetes uses the
+/// same name.
 const FINALIZER: &str = "kubernetes.io/pv-controller";
 const HOSTNAME: &str = "kubernetes.io/hostname";
 
 /// Creates and deletes local volumes.
 pub(super) struct LocalProvisioner {
     context: Context,
-    /// The volumes that this process has provisioned and not yet seen bound. Their claims were
-    /// this cluster's, which their objects do not show yet.
+    /// The volumes that this process has provisioned and has not yet seen bound. Their claims are
+    /// known to belong to this cluster, although the PersistentVolumes do not show that yet. They
+    /// are therefore not mistaken for imported volumes.
     pub(super) newly_provisioned: Mutex<BTreeSet<String>>,
 }
 
-/// Reason why a claim gets no volume.
+/// The reason why the provisioner creates no volume for a claim.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum ProvisioningRefusal {
-    /// A directory cannot serve the claim; only another claim helps.
+    /// A directory cannot satisfy the claim, for the given reason. The user must create a different
+    /// claim.
     Unsuited(&'static str),
-    /// The node that the scheduler selected cannot take it; the scheduler has to
-    /// select another one.
+    /// The node that the scheduler selected cannot store the volume. The scheduler must select
+    /// another node.
     NodeGone(String),
-    /// No node can take it now.
+    /// No node can store the volume at the moment.
     NoNode,
 }
 
@@ -64,7 +70,8 @@ impl LocalProvisioner {
         Self { context: context.clone(), newly_provisioned: Mutex::default() }
     }
 
-    /// Creates the claim's volume on the node that the scheduler selected.
+    /// Creates the PersistentVolume for a claim, on the node that the scheduler selected or else on
+    /// the least used node. `has_own_binder` is false if an external controller binds the volumes.
     pub(super) async fn provision(
         &self,
         claim: &PersistentVolumeClaim,
@@ -116,7 +123,7 @@ impl LocalProvisioner {
         )
         .inspect_err(|why| report_failure(why.to_string()))?;
         if !has_own_binder && is_unfinished(&volume) {
-            // Another binder would hand it to pods before it is complete.
+            // An external binder would give the volume to pods before its preparation is complete.
             report_failure(
                 "clones and enforceSize need Skiff's persistentvolume-binder".to_owned(),
             );
@@ -135,7 +142,7 @@ impl LocalProvisioner {
             self.newly_provisioned.lock().remove(&name);
         }
         match created {
-            // An earlier pass created it, and the cache lags behind.
+            // An earlier pass has created the volume, but the cache does not show it yet.
             Err(error) if is_already_exists(&error) => return Ok(()),
             created => created
                 .doing(|| format!("create volume {name}"))
@@ -154,14 +161,15 @@ impl LocalProvisioner {
         Ok(())
     }
 
-    /// Whether the volume's node is ready to delete its directory, or has left the
-    /// cluster. A request to an unreachable node would take seconds each time.
+    /// Returns true if the volume's node is ready to delete the directory, or has left the cluster.
+    /// The caller checks this first, because each request to an unreachable node would take
+    /// seconds.
     pub(super) fn can_delete_directory(&self, volume: &PersistentVolume) -> bool {
         let nodes = self.context.caches.nodes.all();
         find_home_node(volume, &nodes).is_none_or(|node| is_ready(node))
     }
 
-    /// Asks the node to delete the volume's directory, then deletes the volume.
+    /// Deletes the volume's directory on its node or NAS, and then deletes the PersistentVolume.
     pub(super) async fn delete_volume(&self, volume: &PersistentVolume) -> Result<(), Error> {
         let name = meta::name(&volume.metadata);
         let nodes = self.context.caches.nodes.all();
@@ -170,7 +178,7 @@ impl LocalProvisioner {
         } else if let Some(node) = find_home_node(volume, &nodes).filter(|node| !is_hollow(node)) {
             self.delete_directory(name, meta::name(&node.metadata)).await?;
         }
-        // An interrupted move may have left copies.
+        // An interrupted move of the volume may have left copies on other nodes.
         let ready = nodes.iter().filter(|node| is_ready(node));
         let names: Vec<&str> = ready.map(|node| meta::name(&node.metadata)).collect();
         for node in copies(volume) {
@@ -208,8 +216,10 @@ impl LocalProvisioner {
     }
 }
 
-/// The volume's finalizers if they have to change. It has ours while the end of a claim
-/// would delete its directory; otherwise nothing would remove it.
+/// Returns the volume's new list of finalizers, or `None` if the list is already correct.
+///
+/// The volume has this provisioner's finalizer only while the deletion of its claim would delete
+/// its directory. In any other case, nothing would ever remove the finalizer.
 pub(super) fn plan_finalizers(volume: &PersistentVolume) -> Option<Vec<&str>> {
     let meta = &volume.metadata;
     let needed = bound::plan_reclaim(volume) == ReclaimAction::DeleteDirectory
@@ -227,7 +237,7 @@ pub(super) fn plan_finalizers(volume: &PersistentVolume) -> Option<Vec<&str>> {
     )
 }
 
-/// The reason why a new directory cannot serve the claim.
+/// Returns the reason why a new directory cannot satisfy the claim, or `None` if it can.
 pub(super) fn unsupported_claim_reason(
     claim: &PersistentVolumeClaim,
     class: &StorageClass,
@@ -254,7 +264,7 @@ pub(super) fn unsupported_claim_reason(
     }
 }
 
-/// The volume for a claim, or the reason why it gets none.
+/// Returns the PersistentVolume to create for a claim, or the reason why the claim gets no volume.
 fn plan_local_volume(
     claim: &PersistentVolumeClaim,
     class: &StorageClass,
@@ -308,7 +318,7 @@ fn plan_local_volume(
     Ok(volume)
 }
 
-/// Converts the object that `plan` has built.
+/// Converts the JSON that `plan_local_volume` has built into a typed PersistentVolume.
 #[expect(clippy::expect_used, reason = "the object is made of literals and typed parts")]
 fn volume_from_json(object: Value) -> PersistentVolume {
     skiff_codec::decode(&object).expect("a persistent volume")
@@ -318,13 +328,13 @@ fn node_hostname(node: &Node) -> &str {
     meta::label(&node.metadata, HOSTNAME).unwrap_or_else(|| meta::name(&node.metadata))
 }
 
-/// The node that a local volume is on, if it is in the cluster.
+/// Returns the node that stores the volume, or `None` if that node is not in the cluster.
 fn find_home_node<'a>(volume: &PersistentVolume, nodes: &'a [Arc<Node>]) -> Option<&'a Arc<Node>> {
     nodes.iter().find(|node| is_home(volume, node))
 }
 
-/// The ready node with the fewest local volumes, the first by name among equals. Nodes
-/// with taints come last: the claim's pod may not tolerate them.
+/// Returns the ready node that stores the fewest local volumes. Ties go to the first name. Nodes
+/// with taints are chosen last, because the claim's pod may not tolerate the taints.
 fn least_used_node<'a>(
     class: &StorageClass,
     nodes: &'a [Arc<Node>],
@@ -351,8 +361,8 @@ fn least_used_node<'a>(
     })
 }
 
-/// Whether the class's `allowedTopologies` include the node. One term must match, with
-/// all of its labels.
+/// Returns true if the StorageClass's `allowedTopologies` include the node. The node must match all
+/// labels of at least one term. An empty list allows every node.
 pub(super) fn class_allows_node(class: &StorageClass, node: &Node) -> bool {
     let terms = class.allowed_topologies.as_deref().unwrap_or_default();
     let labels = meta::labels(&node.metadata);

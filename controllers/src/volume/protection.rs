@@ -1,8 +1,8 @@
-//! Storage protection: keeps a claim while a pod uses it or it is being cloned, and a volume
-//! while it is bound.
+//! Storage protection, which delays the deletion of objects that are in use. A claim is kept while
+//! a pod uses it or while it is being cloned. A volume is kept while it is bound.
 //!
-//! Admission adds the finalizers. These controllers remove them when the object is
-//! being deleted and not in use, and add missing ones.
+//! Admission adds the protection finalizers. These controllers remove a finalizer when its object
+//! is terminating and no longer in use. They also add the finalizer if it is missing.
 
 use std::sync::Arc;
 
@@ -32,7 +32,7 @@ pub(crate) struct VolumeProtectionController {
     context: Context,
 }
 
-/// The change to the finalizer.
+/// The change that an object's protection finalizer needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum FinalizerChange {
     Keep,
@@ -48,12 +48,16 @@ fn plan_finalizer_change(deleting: bool, protected: bool, used: bool) -> Finaliz
     }
 }
 
-/// Whether a pod keeps a claim. A pod that is shut down releases the claims that it owns,
-/// ephemeral ones and those of a surplus ordinal: in a foreground deletion it waits for them.
+/// Returns true if the pod uses the claim, so that the claim must not be removed.
+///
+/// A pod that is shut down releases the claims that it owns. These are its ephemeral claims and the
+/// claims of a StatefulSet's surplus pod. Otherwise a foreground deletion of the pod would wait for
+/// those claims forever.
 fn pod_protects_claim(pod: &Pod, claim: &ObjectMeta) -> bool {
     let mut owners = claim.owner_references.iter().flatten();
     let is_owner = owners.any(|owner| owner.uid == meta::uid(&pod.metadata));
-    // An ephemeral volume never uses another owner's claim of its name.
+    // An ephemeral volume never uses a claim that has its name but another owner. So if the pod is
+    // not the owner, only an explicit `claimName` counts.
     let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
     let mut named = volumes.filter_map(|volume| volume.persistent_volume_claim.as_ref());
     let is_named = named.any(|source| source.claim_name == meta::name(claim));
@@ -61,13 +65,14 @@ fn pod_protects_claim(pod: &Pod, claim: &ObjectMeta) -> bool {
     may_use && pods::claim_keys(pod).any(|used| used == Key::of(claim))
 }
 
-/// Whether only finalizers hold the pod. Its agent sets this when all containers have ended.
+/// Returns true if only finalizers keep the terminating pod. The agent sets the grace period to
+/// zero when all of the pod's containers have exited.
 fn is_shut_down(pod: &Pod) -> bool {
     meta::is_deleting(&pod.metadata) && pod.metadata.deletion_grace_period_seconds == Some(0)
 }
 
 impl ClaimProtectionController {
-    /// The controller and the queue that the caches feed.
+    /// Creates the controller and its work queue, and subscribes the queue to the caches.
     pub(crate) fn new(context: &Context) -> (Arc<Self>, Queue<Key>) {
         let queue = Queue::new();
         let caches = &context.caches;
@@ -99,8 +104,8 @@ impl ClaimProtectionController {
         sources.any(|source| volume_name(claim) == Some(source.as_str()))
     }
 
-    /// Whether a pod uses the claim, according to the cache and then to the server,
-    /// since a pod may be new.
+    /// Returns true if a pod uses the claim. If the cache shows no such pod, the API server is
+    /// asked too, because the cache may not show a new pod yet.
     async fn is_used_by_pod(&self, claim: &ObjectMeta) -> Result<bool, Error> {
         let uses = |pod: &Pod| pod_protects_claim(pod, claim);
         let namespace = meta::namespace(claim);
@@ -128,7 +133,7 @@ impl Controller for ClaimProtectionController {
 }
 
 impl VolumeProtectionController {
-    /// The controller and the queue that the caches feed.
+    /// Creates the controller and its work queue, and subscribes the queue to the cache of volumes.
     pub(crate) fn new(context: &Context) -> (Arc<Self>, Queue<Key>) {
         let queue = Queue::new();
         queue

@@ -1,9 +1,12 @@
-//! Back-off for replacing failed pods. A pod that its node rejects (too little disk,
-//! an unknown sysctl, a port in use) would fail again at once.
+//! Delays the replacement of failed pods with a back-off.
 //!
-//! [`Failures`] delays the deletion of a failed pod that holds a node or an ordinal, so its
-//! reason stays visible. [`Attempts`] delays a workload's new pods while none of them starts,
-//! whether they fail, end or are deleted.
+//! A node can reject a pod, for example because of too little disk space, an unknown sysctl or a
+//! port that is in use. Without a back-off, each replacement would fail again at once.
+//!
+//! - [`PodFailures`] delays the deletion of a failed pod that occupies a node (DaemonSet) or an
+//!   ordinal (StatefulSet). Meanwhile, users can see why the pod failed.
+//! - [`CreationAttempts`] delays the new pods of a workload while none of its new pods starts. It
+//!   does not matter whether those pods fail, exit or are deleted.
 
 use std::collections::HashMap;
 use std::hash::Hash;
@@ -11,25 +14,31 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// Back-off after the first failure, doubled for each further one.
+/// The back-off after the first failure. Each further failure doubles the back-off.
 const FIRST_BACK_OFF: Duration = Duration::from_secs(1);
 
-/// Attempts in a row without a back-off: a user may delete a pending pod a few times.
+/// The number of attempts in a row that start without a back-off. Some attempts must be free,
+/// because a user may delete a pending pod a few times.
 const ATTEMPTS_WITHOUT_BACK_OFF: usize = 5;
-/// Longest time between two attempts.
+/// The longest back-off between two attempts to create a workload's pods.
 const MAX_CREATION_BACK_OFF: Duration = Duration::from_secs(60);
 
-/// The state of a workload. Any change of it ends the back-off of [`Attempts`].
+/// The state of a workload that shows whether it makes progress. If any field changes, the back-off
+/// of [`CreationAttempts`] is reset.
 #[derive(Debug, PartialEq)]
 pub(crate) struct WorkloadProgress {
     pub(crate) uid: String,
     pub(crate) generation: Option<i64>,
+    /// The number of pods that the workload should have.
     pub(crate) desired: usize,
+    /// The number of the workload's pods that are running.
     pub(crate) running: usize,
 }
 
-/// The pods that a workload has created without progress. One attempt creates as many pods
-/// as do not run.
+/// Counts the pods that a workload has created since it last made progress.
+///
+/// One attempt consists of as many pods as the workload lacks, which is the number of desired pods
+/// minus the number of running pods.
 #[derive(Debug)]
 pub(crate) struct CreationAttempts {
     progress: WorkloadProgress,
@@ -42,19 +51,21 @@ impl CreationAttempts {
         Self { progress, created_pods: 0, next_attempt_at: now }
     }
 
-    /// Whether they still count: nothing has changed, and the last one is recent.
+    /// Returns whether the counted attempts are still relevant. They are relevant if the workload's
+    /// progress has not changed and the last attempt was recent.
     pub(crate) fn are_still_relevant(&self, progress: &WorkloadProgress, now: Instant) -> bool {
         let idle_time = now.saturating_duration_since(self.next_attempt_at);
         self.progress == *progress && idle_time < MAX_CREATION_BACK_OFF
     }
 
-    /// Time until the next attempt.
+    /// Returns the time until the next attempt, or `None` if the workload may create pods now.
     pub(crate) fn remaining_back_off(&self, now: Instant) -> Option<Duration> {
         let remaining = self.next_attempt_at.saturating_duration_since(now);
         (!remaining.is_zero()).then_some(remaining)
     }
 
-    /// Counts a created pod.
+    /// Counts one created pod. If this pod completes an attempt and no free attempts are left, a
+    /// back-off begins.
     pub(crate) fn record_created_pod(&mut self, now: Instant) {
         self.created_pods += 1;
         self.next_attempt_at = self.next_attempt_at.max(now);
@@ -71,13 +82,15 @@ impl CreationAttempts {
     }
 }
 
-/// The recent failures of pods, by the place that the pod has in its workload.
+/// The back-offs of pods that failed recently. The key `P` identifies the place of a pod in its
+/// workload, such as the pod's node or its ordinal.
 #[derive(Debug)]
 pub(crate) struct PodFailures<P> {
     back_offs: HashMap<P, BackOff>,
     max_back_off: Duration,
 }
 
+/// The latest back-off of one place in a workload.
 #[derive(Debug)]
 struct BackOff {
     duration: Duration,
@@ -85,20 +98,23 @@ struct BackOff {
 }
 
 impl<P: Eq + Hash> PodFailures<P> {
-    /// No failures. No back-off is longer than `max_back_off`.
+    /// Creates an empty record of failures. No back-off will be longer than `max_back_off`.
     pub(crate) fn new(max_back_off: Duration) -> Self {
         Self { back_offs: HashMap::new(), max_back_off }
     }
 
-    /// Time until the failed pod is replaced.
+    /// Returns the time until the failed pod at `place` may be replaced, or `None` if the pod may
+    /// be replaced now.
     pub(crate) fn remaining_back_off(&self, place: &P, now: Instant) -> Option<Duration> {
         let back_off = self.back_offs.get(place)?;
         let remaining = back_off.ends_at.saturating_duration_since(now);
         (!remaining.is_zero()).then_some(remaining)
     }
 
-    /// Records that a failed pod is replaced. The next back-off is longer, unless
-    /// this pod has run for a while.
+    /// Records that the failed pod at `place` is being replaced, and starts a new back-off.
+    ///
+    /// The new back-off is twice as long as the previous back-off. It starts again at the shortest
+    /// value if the place has had no failure for a long time.
     pub(crate) fn record_replacement(&mut self, place: P, now: Instant) {
         let forget_after = self.max_back_off.saturating_mul(2);
         self.back_offs

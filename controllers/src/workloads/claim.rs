@@ -1,9 +1,17 @@
-//! Claims dependents for a controller: adopts and releases objects by selector.
+//! Decides which objects belong to a workload, by adopting and releasing objects.
 //!
-//! A controller owns the objects that refer to it and match its selector. It adopts
-//! matching objects without a controller, and releases its own that do not match.
-//! Adoption first reads the owner from the server: a cache could still show an owner
-//! that is being deleted, and an object adopted then would be deleted with it.
+//! A workload finds its objects by a label selector. For example, a ReplicaSet finds its pods in
+//! this way. But labels can change, and two selectors can match the same object. Each object
+//! therefore also has an owner reference to the one workload that controls it. To *claim* objects
+//! is to make these references agree with the selector:
+//!
+//! - The workload keeps the objects that refer to it and match its selector.
+//! - It *adopts* orphans, which are matching objects without a controller.
+//! - It *releases* the objects that refer to it but no longer match.
+//!
+//! Before an adoption, the owner is read again from the API server. A stale cache might not show
+//! that the owner is being deleted, and an object that was adopted then would be deleted together
+//! with the owner.
 
 use std::sync::Arc;
 
@@ -20,19 +28,19 @@ use tracing::debug;
 use crate::framework::error::{Doing, Error, ignore_not_found};
 use crate::framework::meta;
 
-/// The sorted candidates.
+/// The objects that an owner keeps, adopts and releases.
 #[derive(Debug, PartialEq)]
 pub(crate) struct ClaimPlan<T> {
-    /// Owned and matching, whether being deleted or not.
+    /// The objects that belong to the owner and match its selector, including terminating objects.
     pub(crate) owned: Vec<Arc<T>>,
-    /// Matching and without a controller.
+    /// The objects that match the selector and have no controller yet.
     pub(crate) adopt: Vec<Arc<T>>,
-    /// Owned but not matching.
+    /// The objects that belong to the owner but no longer match its selector.
     pub(crate) release: Vec<Arc<T>>,
 }
 
-/// Sorts `candidates` for the owner of `uid`. An owner that is being deleted
-/// adopts nothing.
+/// Decides which of the `candidates` the owner keeps, adopts and releases. A terminating owner
+/// adopts nothing and releases nothing.
 pub(crate) fn plan_claim<T: Resource>(
     owner_uid: &str,
     owner_is_terminating: bool,
@@ -65,8 +73,8 @@ pub(crate) fn plan_claim<T: Resource>(
     claim
 }
 
-/// Applies the adoptions and releases. Returns the objects that the owner has now;
-/// adopted ones as the server returned them.
+/// Releases and adopts the objects that `claim` lists, and returns all objects that the owner has
+/// afterwards. Each adopted object is returned in the version from the API server's response.
 pub(crate) async fn apply_claim<O, T>(
     client: &Client,
     owner: &O,
@@ -111,7 +119,8 @@ where
     Ok(owned)
 }
 
-/// Makes `owner` the controller of `object`; `None` when the object is gone.
+/// Makes `owner` the controller of `object`. Returns the updated object, or `None` if the object no
+/// longer exists.
 async fn adopt_object<T>(
     api: &Api<T>,
     owner: OwnerReference,
@@ -130,7 +139,7 @@ where
     })
 }
 
-/// Removes the reference to the owner of `owner_uid` from `object`.
+/// Removes the owner reference with the UID `owner_uid` from `object`.
 async fn release_object<T>(api: &Api<T>, owner_uid: &str, object: &T) -> Result<(), Error>
 where
     T: Resource<DynamicType = ()> + DeserializeOwned,
@@ -142,8 +151,11 @@ where
     Ok(())
 }
 
-/// Replaces the owners of an object. The uid and revision in the patch make the
-/// server refuse if the object has changed meanwhile.
+/// Replaces the owner references of `object`. Returns the updated object, or `None` if the object
+/// no longer exists.
+///
+/// The patch contains the object's UID and `resourceVersion`, so the API server rejects the patch
+/// if the object has changed since it was read.
 pub(crate) async fn patch_owners<T>(
     api: &Api<T>,
     object: &T,

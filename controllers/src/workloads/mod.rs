@@ -1,7 +1,7 @@
-//! Controllers that run pods, scale them and limit their disruption.
+//! The controllers that run pods, scale them, and limit how many of them may be disrupted.
 //!
-//! Begin with `replicaset`. `backoff`, `claim`, `pod_control`, `revisions` and `scale` are helpers
-//! that these controllers share.
+//! Begin reading with `replicaset`. The modules `backoff`, `claim`, `pod_control`, `revisions` and
+//! `scale` are helpers that these controllers share.
 
 pub(crate) mod autoscaler;
 pub(crate) mod backoff;

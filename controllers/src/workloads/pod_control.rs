@@ -1,8 +1,15 @@
-//! Pod control: creates and deletes the pods of workloads.
+//! Creates and deletes pods for the workload controllers.
 //!
-//! Each write is expected back through the cache (`expectations`) and recorded in
-//! an event of the workload. A deletion names the pod's uid, so that it never hits
-//! another pod that took the name.
+//! ReplicaSets, StatefulSets, DaemonSets and Jobs all create and delete pods, and they need the
+//! same precautions. This module implements these precautions once:
+//!
+//! - Each write is recorded in the expectations, so that the next pass waits until the cache shows
+//!   the write.
+//! - Each write is reported to users in an Event of the workload.
+//! - Pods are created in growing batches, so that a rejected pod template causes few requests.
+//! - If new pods never start to run, further pods are created only after a back-off. Jobs have
+//!   their own back-off instead.
+//! - A deletion specifies the pod's UID, so that it never deletes a newer pod with the same name.
 
 use std::borrow::Borrow;
 use std::collections::HashMap;
@@ -29,23 +36,24 @@ use crate::framework::meta::{self, Key};
 use crate::framework::pods;
 use crate::workloads::backoff::{CreationAttempts, WorkloadProgress};
 
-/// Largest number of pods that one pass creates or deletes; the events of these
-/// pods queue the next pass.
+/// The maximum number of pods that one pass creates or deletes. The watch events for these pods
+/// trigger the next pass, which continues the work.
 pub(crate) const MAX_PODS_PER_PASS: usize = 500;
 
-/// An action on a pod, as an event reports it.
+/// An action on a pod that a controller reports in an Event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum PodAction {
     Create,
-    /// Change its metadata.
+    /// The controller changes the pod's metadata.
     Update,
     Delete,
 }
 
-/// Writes the message of an event from the action, the names of the pod and its
-/// owner, and the error if the action failed.
+/// A function that builds the message of an Event. Its arguments are the action, the pod's name,
+/// the owner's name, and the error if the action failed.
 pub(crate) type EventMessageFormatter = fn(PodAction, &str, &str, Option<&str>) -> String;
 
+/// Builds the Event message that most workload controllers use, such as `Created pod: web-1`.
 fn default_event_message(
     action: PodAction,
     pod: &str,
@@ -63,25 +71,27 @@ fn default_event_message(
     }
 }
 
-/// Makes and deletes the pods of all objects of one workload controller.
+/// Creates and deletes pods for one controller, and keeps the state that this needs for each of the
+/// controller's workloads.
 pub(crate) struct PodControl {
     context: Context,
-    /// The controller's name in events.
+    /// The name under which the controller records Events.
     component: &'static str,
     /// Builds the message of the Event for each action on a pod.
     format_message: EventMessageFormatter,
-    /// Writes to the pods of each object.
+    /// The writes to pods that the cache does not show yet, for each workload.
     pub(crate) expectations: Expectations<Key>,
+    /// The recent attempts of each workload to create pods. They determine the workload's back-off.
     attempts: Mutex<HashMap<Key, CreationAttempts>>,
 }
 
 impl PodControl {
-    /// Pod control without expectations.
+    /// Creates a `PodControl` whose Events have the default messages.
     pub(crate) fn new(context: &Context, component: &'static str) -> Self {
         Self::with_event_messages(context, component, default_event_message)
     }
 
-    /// The same, with events in other words.
+    /// Creates a `PodControl` whose Event messages are built by `format_message`.
     pub(crate) fn with_event_messages(
         context: &Context,
         component: &'static str,
@@ -96,14 +106,18 @@ impl PodControl {
         }
     }
 
-    /// Forgets an object that is gone.
+    /// Removes the expectations and the back-off of a workload that was deleted.
     pub(crate) fn forget(&self, key: &Key) {
         self.expectations.forget(key);
         self.attempts.lock().remove(key);
     }
 
-    /// Time for which `owner` must create no pod, because its last ones never ran. Every pass
-    /// calls this, so that no progress goes unseen, and says whether its plan `creates` pods.
+    /// Returns how long `owner` must wait before it creates more pods, because its last pods never
+    /// ran. Returns `None` if `owner` does not have to wait. A back-off is also reported in an
+    /// Event.
+    ///
+    /// Every pass must call this function, so that the function notices when the workload makes
+    /// progress. `creates_pods` says whether the pass plans to create pods.
     pub(crate) fn remaining_back_off<'a>(
         &self,
         key: &Key,
@@ -147,7 +161,8 @@ impl PodControl {
         Some(remaining)
     }
 
-    /// For the pods of `owner`, whose key this is.
+    /// Returns a handle that creates and deletes the pods of the workload `owner`. `key` must be
+    /// the key of `owner`.
     pub(crate) fn for_owner<'a, O>(&'a self, key: &'a Key, owner: &O) -> OwnedPods<'a>
     where
         O: Resource<DynamicType = ()>,
@@ -157,25 +172,32 @@ impl PodControl {
     }
 }
 
-/// Makes and deletes the pods of one object.
+/// A handle that creates and deletes the pods of one workload, such as one ReplicaSet.
 pub(crate) struct OwnedPods<'a> {
     control: &'a PodControl,
+    /// The key of the workload that owns the pods.
     key: &'a Key,
+    /// The API for pods in the workload's namespace.
     api: Api<Pod>,
+    /// The reference to the workload, on which the Events are recorded.
     owner: ObjectReference,
 }
 
-/// Result of creating a pod or its claims.
+/// The outcome of creating a pod or its PersistentVolumeClaims, if there was no error.
 #[derive(Debug, PartialEq)]
 pub(crate) enum CreateOutcome {
-    /// The object exists.
+    /// The requested object exists now.
     Exists,
-    /// Its namespace is being deleted and takes no new objects. That is no error.
+    /// Nothing was created, because a terminating namespace accepts no new objects. This does not
+    /// count as an error.
     NamespaceTerminating,
 }
 
-/// Makes up to [`BURST`] pods in batches that double, so that a refusal (a quota, a bad
-/// template) costs one request rather than hundreds.
+/// Calls `create_pod` for up to [`MAX_PODS_PER_PASS`] pods, in batches of 1, 2, 4 and so on. The
+/// requests of one batch run concurrently.
+///
+/// The function stops after the first batch with a failure. If the API server rejects all pods, for
+/// example because of a quota or an invalid template, this costs one request instead of hundreds.
 pub(crate) async fn create_in_batches<P, M>(
     pods: impl IntoIterator<Item = P, IntoIter: Send>,
     create_pod: impl Fn(P) -> M,
@@ -202,7 +224,7 @@ where
 }
 
 impl OwnedPods<'_> {
-    /// Makes pods [in batches](in_batches).
+    /// Creates the pods in growing batches, as [`create_in_batches`] describes.
     pub(crate) async fn create<P>(&self, pods: P) -> Result<(), Error>
     where
         P: IntoIterator<Item: Borrow<Pod> + Send, IntoIter: Send>,
@@ -210,11 +232,13 @@ impl OwnedPods<'_> {
         create_in_batches(pods, |pod| self.create_one(pod)).await
     }
 
+    /// Creates one pod, and records the creation in the expectations and in an Event.
     pub(crate) async fn create_one(&self, pod: impl Borrow<Pod>) -> Result<CreateOutcome, Error> {
         let pod = pod.borrow();
         match self.api.create_for_metadata(&PostParams::default(), pod).await {
             Ok(created) => {
                 self.control.expectations.expect_write(self.key, &created);
+                // Count the new pod for the workload's back-off.
                 if let Some(attempts) = self.control.attempts.lock().get_mut(self.key) {
                     attempts.record_created_pod(Instant::now());
                 }
@@ -222,8 +246,8 @@ impl OwnedPods<'_> {
                 Ok(CreateOutcome::Exists)
             }
             Err(err) if is_namespace_terminating(&err) => Ok(CreateOutcome::NamespaceTerminating),
-            // An earlier request took effect although it failed, or another owner has a
-            // pod of this name.
+            // Either an earlier request created the pod although the request reported an error, or
+            // another owner has a pod with this name.
             Err(err) if is_already_exists(&err) => {
                 let name = meta::name(&pod.metadata);
                 Err(Error::Unfinished(format!("there is a pod {name} already")))
@@ -244,8 +268,11 @@ impl OwnedPods<'_> {
         }
     }
 
-    /// Expects the cache to show all pods with the labels of `pod`. A creation without an
-    /// answer may have taken effect, and the next pass would repeat it under another name.
+    /// Lists all pods that have the labels of `pod`, and makes the next pass wait until the cache
+    /// shows these pods.
+    ///
+    /// A request may have created a pod although no response arrived. If the next pass did not see
+    /// that pod, the pass would create a second pod under another name.
     async fn expect_pods_with_same_labels(&self, pod: &Pod) {
         let labels = pod.metadata.labels.iter().flatten();
         let requirements: Vec<_> = labels.map(|(key, value)| format!("{key}={value}")).collect();
@@ -258,14 +285,15 @@ impl OwnedPods<'_> {
         }
     }
 
-    /// Deletes up to [`BURST`] pods at once. Pods that are gone already are no
-    /// error.
+    /// Deletes up to [`MAX_PODS_PER_PASS`] pods concurrently, and returns the first error. It is
+    /// not an error if a pod no longer exists.
     pub(crate) async fn delete(&self, pods: &[Arc<Pod>]) -> Result<(), Error> {
         let requests = pods.iter().take(MAX_PODS_PER_PASS).map(|pod| self.delete_one(pod));
         let results = join_all(requests).await;
         results.into_iter().collect()
     }
 
+    /// Deletes one pod, and records the deletion in the expectations and in an Event.
     async fn delete_one(&self, pod: &Pod) -> Result<(), Error> {
         let name = meta::name(&pod.metadata);
         let uid = meta::uid(&pod.metadata);
@@ -292,7 +320,8 @@ impl OwnedPods<'_> {
         }
     }
 
-    /// Records an event for an action on the pod `name`, and its error if it failed.
+    /// Records an Event on the workload about an action on the pod `name`. If the action failed,
+    /// `error` contains the cause, and the Event is a warning.
     pub(crate) fn record_pod_action(&self, action: PodAction, name: &str, error: Option<&str>) {
         let reason = match (action, error) {
             (PodAction::Create, None) => reasons::SUCCESSFUL_CREATE,
@@ -308,7 +337,7 @@ impl OwnedPods<'_> {
         self.record_owner_event(severity, reason, message);
     }
 
-    /// Records an event of the pods' owner.
+    /// Records an Event on the workload that owns the pods.
     pub(crate) fn record_owner_event(
         &self,
         severity: Severity,

@@ -1,5 +1,5 @@
-//! Finds the subresource `scale` of an object by a reference, for autoscalers and
-//! disruption budgets.
+//! Reads and writes the `scale` subresource of the object that a reference points to. The
+//! autoscaler controller and the disruption controller use this module.
 
 use std::collections::HashMap;
 
@@ -15,7 +15,7 @@ use skiff_api::meta::split_api_version;
 use crate::framework::error::chain;
 use crate::framework::meta;
 
-/// The reason why a target's scale cannot be read or written.
+/// The reason why the `scale` subresource of an object cannot be read or written.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ScaleError {
     #[error("group {:?}: {}", .0, chain(.1))]
@@ -28,20 +28,21 @@ pub(crate) enum ScaleError {
     Request(kube::Error),
 }
 
-/// Reads and writes the subresource `scale` of any kind that has one.
+/// A client that reads and writes the `scale` subresource of any kind that has this subresource.
 pub(crate) struct ScaleClient {
     client: Client,
-    /// Resources by group and kind, as discovered.
+    /// The resources that API discovery has found so far. The key is the group and the kind.
     discovered: Mutex<HashMap<(String, String), ApiResource>>,
 }
 
 impl ScaleClient {
-    /// Nothing is discovered yet.
+    /// Creates a client that has not discovered any resources yet.
     pub(crate) fn new(client: Client) -> Self {
         Self { client, discovered: Mutex::default() }
     }
 
-    /// The resource of a kind, in the most stable version that has it.
+    /// Finds the resource of `kind` through API discovery, and caches the result. Uses the most
+    /// stable version of the group that serves this kind.
     pub(crate) async fn discover_resource(
         &self,
         api_version: &str,
@@ -78,6 +79,7 @@ impl ScaleClient {
         Ok(Api::namespaced_with(self.client.clone(), namespace, &resource))
     }
 
+    /// Reads the `scale` subresource of `target` from the API server.
     pub(crate) async fn get_scale(
         &self,
         namespace: &str,
@@ -86,13 +88,14 @@ impl ScaleClient {
         let api = self.api_for_target(namespace, target).await?;
         let result = api.get_scale(&target.name).await;
         result.map_err(|error| {
-            // A custom kind may have come back under another name.
+            // Forget the discovered resources, because a CRD may have been created again with
+            // another resource name.
             self.discovered.lock().clear();
             ScaleError::Request(error)
         })
     }
 
-    /// Sets the number of the target's replicas.
+    /// Sets `spec.replicas` in the `scale` subresource of `target`.
     pub(crate) async fn set_replicas(
         &self,
         namespace: &str,

@@ -1,4 +1,5 @@
-//! A CSI volume from its claim to a second node. The test plays the driver and the nodes.
+//! Follows a CSI volume from its claim until it is attached to a second node. The test acts as the
+//! CSI driver and as the nodes.
 
 use k8s_openapi::api::core::v1::Pod;
 use kube::{Api, Client};
@@ -46,7 +47,7 @@ async fn a_volume_is_explained_attached_and_taken_from_a_node_out_of_service() {
     )
     .await;
 
-    // The pod repeats the troubles of its claim.
+    // The pod's status and its scheduling report show the problems of its claim.
     let claims = format!("{DEFAULT_NAMESPACE_PATH}/persistentvolumeclaims");
     let size = json!({"storage": "1Gi"});
     let spec = json!({"storageClassName": "disk", "accessModes": ["ReadWriteOnce"], "resources": {"requests": size}});
@@ -90,7 +91,8 @@ async fn a_volume_is_explained_attached_and_taken_from_a_node_out_of_service() {
     let grown = json!({"status": {"capacity": {"storage": "2Gi"}}});
     send_json_request(&node, "PATCH", &format!("{claims}/c/status"), grown).await;
 
-    // The next leader gives it to the other node only when the driver has detached it.
+    // The next leader attaches the volume to the other node only after the driver has detached it
+    // from the first node.
     cluster.change_leader().await;
     preemption::add_pod(&pods, "second", pod_spec_on_node("b"), &[]).await;
     wait_until_response_contains(client, &events, "already used by pod(s) first").await;

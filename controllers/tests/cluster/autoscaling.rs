@@ -1,5 +1,5 @@
-//! HorizontalPodAutoscalers on a cluster without agents: the bounds hold, and the
-//! conditions say that there are no metrics.
+//! Tests HorizontalPodAutoscalers on a cluster without agents. The minimum and the maximum are
+//! enforced, and the conditions report that there are no metrics.
 
 use k8s_openapi::api::apps::v1::Deployment;
 use k8s_openapi::api::autoscaling::v2::HorizontalPodAutoscaler;
@@ -42,7 +42,7 @@ async fn an_autoscaler_keeps_its_target_within_bounds() {
     wait_for_replicas(2).await;
     wait_for_condition("AbleToScale", "SucceededRescale").await;
 
-    // A change of the spec is looked at without delay.
+    // A change of the spec queues a pass at once, without waiting for the sync period.
     let params = PatchParams::default();
     let patch = async |patch| {
         autoscalers.patch("web", &params, &Patch::Merge(patch)).await.unwrap();

@@ -1,4 +1,4 @@
-//! Garbage collection: owners, dependents, namespaces.
+//! Tests of garbage collection: deleting owners and their dependents, and deleting namespaces.
 
 use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
 use k8s_openapi::api::core::v1::{ConfigMap, Namespace, Pod};
@@ -106,7 +106,8 @@ async fn references_to_missing_owners_are_removed() {
     })
     .await;
 
-    // The reference that is left does not block, and a finalizer holds its owner.
+    // The dependent is deleted first, although its remaining reference does not set
+    // `blockOwnerDeletion`. A finalizer keeps the owner from being removed meanwhile.
     let add_finalizer = Patch::Merge(json!({ "metadata": { "finalizers": ["example.com/hold"] } }));
     maps.patch("owner", &PatchParams::default(), &add_finalizer).await.unwrap();
     maps.delete("owner", &DeleteParams::foreground()).await.unwrap();

@@ -1,4 +1,4 @@
-//! CronJobs over a change of the leader.
+//! Tests that a CronJob starts each run only once, even if the leader changes.
 
 use k8s_openapi::api::batch::v1::{CronJob, CronJobStatus, Job};
 use k8s_openapi::api::core::v1::Event;
@@ -18,7 +18,7 @@ async fn a_run_starts_once_though_the_leader_dies_before_it_is_recorded() {
         "spec": {
             "schedule": "@yearly", "suspend": true, "successfulJobsHistoryLimit": 0,
             "jobTemplate": { "spec": {
-                // The test ends the job itself.
+                // The Job controller ignores this Job, so that the test can finish the Job itself.
                 "managedBy": "example.com/test",
                 "template": { "spec": { "restartPolicy": "Never", "containers": [{ "name": "main", "image": "x" }] } },
             } },
@@ -47,7 +47,8 @@ async fn a_run_starts_once_though_the_leader_dies_before_it_is_recorded() {
         scheduled_at.to_string()
     );
 
-    // A leader that ends loses the events that it has not written yet.
+    // Wait for the Event first, because a leader that stops loses the Events that it has not
+    // written yet.
     let events: Api<Event> = Api::namespaced(cluster.client.clone(), "default");
     let created =
         ListParams::default().fields("reason=SuccessfulCreate,involvedObject.name=new-year");

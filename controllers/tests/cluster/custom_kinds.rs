@@ -1,4 +1,5 @@
-//! Collector, namespaces and disruption budgets while definitions change and fail.
+//! Tests garbage collection, namespace deletion and disruption budgets while CRDs change or their
+//! conversion webhooks fail.
 
 use std::time::Duration;
 
@@ -25,7 +26,7 @@ fn metadata_owned_by(owner: &Value) -> Value {
     }]})
 }
 
-/// A conversion webhook without a Service.
+/// Returns the conversion settings for a webhook whose Service does not exist.
 fn unreachable_webhook_conversion() -> Value {
     json!({"strategy": "Webhook", "webhook": {
         "conversionReviewVersions": ["v1"],
@@ -64,7 +65,8 @@ impl Cluster {
         eventually(path, || async { self.get_object(path).await.is_none().then_some(()) }).await;
     }
 
-    /// Applies a definition with versions that are served or not; the first is stored.
+    /// Applies a CRD for `kind`. Each entry of `versions` is a version's name and whether the
+    /// version is served. The first version is the storage version.
     async fn apply_crd(&self, kind: &str, versions: &[(&str, bool)], conversion: Option<Value>) {
         let plural = format!("{}s", kind.to_lowercase());
         let schema = json!({"type": "object", "x-kubernetes-preserve-unknown-fields": true});
@@ -87,7 +89,8 @@ impl Cluster {
         self.apply_object(&format!("{CRDS_PATH}/{plural}.example.com"), definition).await;
     }
 
-    /// Creates a Database and a ConfigMap of the same name that it owns.
+    /// Creates a Database, and a ConfigMap with the same name that the Database owns. Returns the
+    /// Database.
     async fn add_database_with_dependent(&self, version: &str, name: &str) -> Value {
         let api_version = format!("example.com/{version}");
         let owner = json!({"apiVersion": api_version, "kind": "Database", "spec": {"size": 3}});
@@ -101,7 +104,8 @@ impl Cluster {
         self.apply_object(&config_map_path(name), object).await
     }
 
-    /// Waits until the collector knows the definitions and has collected other garbage.
+    /// Waits until the garbage collector knows the CRDs. Then checks that it works, by letting it
+    /// delete an unrelated ConfigMap.
     async fn wait_for_garbage_collector(&self) {
         tokio::time::sleep(scaled(Duration::from_secs(1))).await;
         let owner = self.add_config_map("probe-owner", json!({})).await;
@@ -122,7 +126,7 @@ async fn dependents_stay_while_versions_are_retired_and_go_with_their_owner() {
         cluster.wait_for_garbage_collector().await;
         versions[0].1 = false;
     }
-    // For a while no version is served at all.
+    // For a while, the CRD has no served version at all.
     cluster.apply_crd("Database", &versions, None).await;
     cluster.wait_for_garbage_collector().await;
     versions[0].1 = true;
@@ -166,7 +170,7 @@ async fn a_dead_conversion_webhook_holds_up_neither_garbage_nor_a_namespace() {
         )
         .await;
     cluster.add_database_with_dependent("v1beta1", "a").await;
-    // With objects in both versions, no list works.
+    // Once objects are stored in both versions, every list needs the broken webhook and fails.
     cluster
         .apply_crd(
             "Database",
@@ -285,7 +289,8 @@ async fn a_budget_uses_the_scale_of_a_custom_owner_or_allows_no_disruption() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_owner_name_with_slashes_is_not_used_as_a_url_path() {
     let cluster = Cluster::start_with_shop_namespace().await;
-    // The collector would read this Service, find another uid, and delete the dependent.
+    // If the garbage collector put this name into a URL, it would read the Service `kubernetes`,
+    // see another UID, and delete the dependent.
     let metadata = json!({"name": "default/services/kubernetes", "uid": "u"});
     let owner = json!({"apiVersion": "v1", "kind": "Namespace", "metadata": metadata});
     cluster.add_config_map("a", metadata_owned_by(&owner)).await;

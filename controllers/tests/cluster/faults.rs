@@ -1,5 +1,5 @@
-//! Workloads and preemption over an unreliable connection: watches break, and writes
-//! time out after they took effect.
+//! Tests workloads and preemption over an unreliable connection. Watches are cut off, and writes
+//! time out after they have taken effect.
 
 use std::collections::HashMap;
 use std::sync::atomic::Ordering;
@@ -25,8 +25,8 @@ use crate::{Cluster, eventually, hollow, typed};
 
 const WATCH_LIFETIME: Duration = Duration::from_millis(1500);
 
-/// Loses the answer to the first and then every third write of each method and path,
-/// and ends each watch early.
+/// Wraps `client` so that it loses the responses to some writes, and closes each watch early. For
+/// each method and path, the first write and then every third write loses its response.
 fn unreliable_client(client: Client) -> Client {
     let writes = Arc::new(Mutex::new(HashMap::<String, usize>::new()));
     let service = tower::service_fn(move |request: Request<Body>| {

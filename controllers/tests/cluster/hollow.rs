@@ -1,4 +1,5 @@
-//! Hollow nodes: they bind pods, report them as running, and confirm their deletion.
+//! Simulates hollow nodes, which run no containers. They only bind pods, report the pods as
+//! running, and confirm the deletion of pods.
 
 use std::collections::HashSet;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicUsize, Ordering};
@@ -15,32 +16,37 @@ use tokio::task::JoinHandle;
 
 use crate::typed;
 
-/// Observations and settings of the hollow nodes.
+/// The state that a test shares with the hollow nodes: their statistics about pods, and settings
+/// for their behaviour.
 #[derive(Default)]
 pub(crate) struct HollowNodeState {
-    /// Pods ever created.
+    /// The number of pods that were ever created.
     pub(crate) created_pods: AtomicUsize,
-    /// Smallest number of ready pods that were not being deleted, since `watch`.
+    /// The smallest number of pods that were ready and not terminating, since the last call of
+    /// `reset_min_and_max`.
     pub(crate) min_ready_pods: Mutex<Option<usize>>,
-    /// Largest number of live pods, since `watch`.
+    /// The largest number of pods that were not terminating, since the last call of
+    /// `reset_min_and_max`.
     pub(crate) max_live_pods: Mutex<usize>,
-    /// Whether new pods stay pending.
+    /// If this is true, the nodes do not start new pods, so the pods stay pending.
     pub(crate) keep_pods_pending: AtomicBool,
-    /// Whether the scheduler binds pods, not the nodes.
+    /// If this is true, the hollow nodes do not bind pods, because the real scheduler does that.
     pub(crate) uses_real_scheduler: AtomicBool,
-    /// Whether pods end as soon as they run.
+    /// If this is true, each pod succeeds at once instead of running.
     pub(crate) finish_pods_at_once: AtomicBool,
 }
 
 impl HollowNodeState {
-    /// Begins to count anew.
+    /// Resets `min_ready_pods` and `max_live_pods`, so that they describe only what happens from
+    /// now on.
     pub(crate) fn reset_min_and_max(&self) {
         *self.min_ready_pods.lock().unwrap() = None;
         *self.max_live_pods.lock().unwrap() = 0;
     }
 }
 
-/// Starts two nodes. Pods are bound to the first one that is ready.
+/// Starts two hollow nodes, and returns their shared state and their task. Pods are bound to the
+/// first node that is ready.
 pub(crate) async fn start_two_nodes(client: &Client) -> (Arc<HollowNodeState>, JoinHandle<()>) {
     for name in ["node-1", "node-2"] {
         register_node(client, name).await;
@@ -50,7 +56,7 @@ pub(crate) async fn start_two_nodes(client: &Client) -> (Arc<HollowNodeState>, J
     (state, task)
 }
 
-/// Registers a node that reports itself as ready.
+/// Creates a Node object, and reports the node as ready.
 pub(crate) async fn register_node(client: &Client, name: &str) {
     let api: Api<Node> = Api::all(client.clone());
     let node: Node =
@@ -59,7 +65,7 @@ pub(crate) async fn register_node(client: &Client, name: &str) {
     send_heartbeat(client, name).await;
 }
 
-/// Reports a node as ready.
+/// Sends one heartbeat that reports the node as ready.
 pub(crate) async fn send_heartbeat(client: &Client, name: &str) {
     let api: Api<Node> = Api::all(client.clone());
     let now = jiff::Timestamp::now();
@@ -115,6 +121,8 @@ fn update_min_and_max(state: &HollowNodeState, live: usize, ready: usize) {
     *max_live = live.max(*max_live);
 }
 
+/// Takes the next step in the life of `pod`: binds it, reports its status, or confirms its
+/// deletion.
 async fn advance_pod(
     client: &Client,
     state: &HollowNodeState,
@@ -126,7 +134,7 @@ async fn advance_pod(
     let node = pod.spec.as_ref().and_then(|spec| spec.node_name.clone()).unwrap_or_default();
     if pod.metadata.deletion_timestamp.is_some() {
         if !node.is_empty() && is_node_ready(client, &node).await {
-            // Another client may have deleted it already.
+            // Ignore errors, because another client may have deleted the pod already.
             let _ = api.delete(&name, &DeleteParams::default().grace_period(0)).await;
         }
         return;
@@ -179,7 +187,7 @@ async fn first_ready_node(client: &Client) -> Option<String> {
     None
 }
 
-/// The node to which a daemon's pod is pinned.
+/// Returns the node to which a DaemonSet has pinned the pod, or `None` for other pods.
 fn pinned_node_name(pod: &Pod) -> Option<String> {
     let affinity = pod.spec.as_ref()?.affinity.as_ref()?.node_affinity.as_ref()?;
     let required = affinity.required_during_scheduling_ignored_during_execution.as_ref()?;

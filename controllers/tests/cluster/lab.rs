@@ -1,4 +1,4 @@
-//! The hollow nodes of labs with the real scheduler: `skiff lab up --hollow`.
+//! Tests the hollow nodes that `skiff lab up --hollow` starts, together with the real scheduler.
 
 use std::time::Instant;
 
@@ -16,7 +16,8 @@ use crate::{Cluster, eventually, preemption, statefulsets, typed};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn hollow_nodes_run_pods() {
-    // `HOLLOW=5000` measures a large cluster.
+    // To measure a large cluster, set the number of nodes in the environment, such as
+    // `HOLLOW=5000`.
     let count = std::env::var("HOLLOW").map_or(60, |count| count.parse().unwrap());
     let cluster = Cluster::start().await;
     let client = cluster.client.clone();
@@ -68,7 +69,7 @@ async fn hollow_nodes_run_pods() {
     })
     .await;
 
-    // Claims are bound, and their volumes deleted without an agent that could answer.
+    // Claims are bound and their volumes are deleted, although no real agent could respond.
     let mut db = statefulsets::stateful_set("db", 2);
     db.spec.as_mut().unwrap().persistent_volume_claim_retention_policy =
         typed(json!({ "whenDeleted": "Delete" }));
@@ -83,7 +84,7 @@ async fn hollow_nodes_run_pods() {
     })
     .await;
 
-    // A deleted node stays away.
+    // A hollow node that was deleted does not register again.
     nodes.delete("hollow-1", &DeleteParams::default()).await.unwrap();
     let remaining_nodes = nodes.list(&all).await.unwrap();
     assert!(remaining_nodes.iter().all(|node| node.name_any() != "hollow-1"));

@@ -1,4 +1,4 @@
-//! Workloads with the longest names that the API accepts get their pods.
+//! Tests that workloads get their pods even if they have the longest names that the API accepts.
 
 use k8s_openapi::api::apps::v1::DaemonSet;
 use k8s_openapi::api::core::v1::Pod;

@@ -1,5 +1,5 @@
-//! Runs the controllers against a real API server in the same process, with hollow
-//! nodes that only report their pods as running.
+//! Runs the controllers against a real API server in the same process. The nodes are hollow: they
+//! run no containers, and only report their pods as running.
 
 #![allow(clippy::unwrap_used)]
 
@@ -37,17 +37,19 @@ use tempfile::TempDir;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
-/// Time-out of each wait, far longer than the wait should take.
+/// The timeout of each wait in a test. It is far longer than any wait should take.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// An API server over a store in memory, with the controllers at work.
+/// A test cluster, which consists of an API server with an in-memory store, and the running
+/// controllers.
 struct Cluster {
     client: Client,
     store: Store,
     cancel: CancellationToken,
     controllers: JoinHandle<anyhow::Result<()>>,
     server: ApiServer,
-    /// Wraps the clients of controllers and scheduler when they start.
+    /// Wraps the API clients of the controllers and the scheduler when they start. Tests use this
+    /// to inject faults.
     wrap_client: fn(Client) -> Client,
     _dir: TempDir,
 }
@@ -58,7 +60,8 @@ impl Cluster {
     }
 
     async fn start_with_config(config: skiff_controllers::Config) -> Self {
-        // Another test of the same process may have set it already.
+        // Ignore the error, because another test in the same process may have installed the log
+        // subscriber already.
         let _ = tracing_subscriber::fmt()
             .with_max_level(tracing::Level::WARN)
             .with_test_writer()
@@ -66,7 +69,8 @@ impl Cluster {
         let dir = tempfile::tempdir().unwrap();
         let store = Store::memory().await.unwrap();
         let loopback = IpAddr::from(Ipv4Addr::LOCALHOST);
-        // Nothing connects to it; endpoints may not be loopback addresses.
+        // Nothing connects to the advertised address. It must not be a loopback address, because
+        // endpoints may not have such addresses.
         let advertise = IpAddr::from(Ipv4Addr::new(192, 0, 2, 1));
         let server = Config::new(dir.path(), (loopback, 0).into(), advertise);
         let server = skiff_apiserver::start(server, store.clone()).await.unwrap();
@@ -82,13 +86,14 @@ impl Cluster {
         }
     }
 
-    /// Stops the controllers in the middle of their work and starts others.
+    /// Simulates a change of the leader. Stops the controllers in the middle of their work, and
+    /// starts new controllers.
     async fn change_leader(&mut self) {
         self.stop_controllers().await;
         self.start_controllers();
     }
 
-    /// Stops the controllers and checks that they end promptly and without an error.
+    /// Stops the controllers, and checks that they exit promptly and without an error.
     async fn stop_controllers(&mut self) {
         self.cancel.cancel();
         let ended =
@@ -96,7 +101,7 @@ impl Cluster {
         ended.expect("controllers end promptly").unwrap().unwrap();
     }
 
-    /// Starts the controllers again, as on the next leader.
+    /// Starts the controllers again, as the next leader would.
     fn start_controllers(&mut self) {
         let config = skiff_controllers::Config::default();
         (self.cancel, self.controllers) = run_controllers(&self.server, self.wrap_client, config);
@@ -108,7 +113,7 @@ impl Cluster {
     }
 }
 
-/// Runs the controllers with the rights that they have in a cluster.
+/// Starts the controllers with the same permissions that they have in a real cluster.
 fn run_controllers(
     server: &ApiServer,
     wrap_client: fn(Client) -> Client,
@@ -125,7 +130,8 @@ fn run_controllers(
     (cancel, tokio::spawn(run))
 }
 
-/// Waits until `probe` returns a value.
+/// Calls `probe` repeatedly until it returns a value. Panics after a timeout, with `what` in the
+/// message.
 async fn eventually<T, F: Future<Output = Option<T>>>(
     what: &str,
     mut probe: impl FnMut() -> F,
@@ -140,20 +146,23 @@ async fn eventually<T, F: Future<Output = Option<T>>>(
     }
 }
 
-/// Moves Tokio's clock, whenever no task has work. Needs a runtime with one thread.
+/// Advances Tokio's clock by `time`, in small steps whenever no task has work. This needs a
+/// single-threaded runtime.
 async fn fast_forward(time: Duration) {
     tokio::time::pause();
     let started_at = tokio::time::Instant::now();
     while started_at.elapsed() < time {
         tokio::time::sleep(Duration::from_millis(100)).await;
-        // The clock stands still during a blocking task, so the store's thread can answer.
+        // The paused clock does not advance during a blocking task. This gives the store's thread
+        // real time to respond.
         let sleep_in_real_time = || std::thread::sleep(scaled(Duration::from_millis(5)));
         tokio::task::spawn_blocking(sleep_in_real_time).await.unwrap();
     }
     tokio::time::resume();
 }
 
-/// An object or a part of one, from its JSON.
+/// Deserializes a Kubernetes object, or a part of an object, from JSON. Panics if the JSON does not
+/// match the type.
 #[track_caller]
 fn typed<T: serde::de::DeserializeOwned>(value: serde_json::Value) -> T {
     serde_json::from_value(value).unwrap()

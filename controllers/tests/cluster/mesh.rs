@@ -1,4 +1,5 @@
-//! The mesh's DaemonSet from the first pod that needs it to the last.
+//! Tests the life cycle of the mesh's DaemonSet, from the first pod that needs the mesh until the
+//! last member has left.
 
 use kube::api::{DeleteParams, Patch, PatchParams, PostParams};
 use serde_json::{Value, json};

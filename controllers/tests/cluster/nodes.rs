@@ -1,4 +1,5 @@
-//! Node failure: unreachable nodes, eviction, return, and deletion.
+//! Tests node failures: a node becomes unreachable, its pods are evicted, and the node returns or
+//! is deleted.
 
 use std::time::Duration;
 
@@ -86,9 +87,10 @@ async fn pods_of_an_unreachable_node_are_replaced() {
     })
     .await;
 
-    // The old pods stay until the node has been deleted for 40 seconds.
+    // The old pods are kept until 40 seconds after their node was deleted.
     nodes.delete("node-1", &DeleteParams::default()).await.unwrap();
-    // Heartbeats follow the wall clock. The last node keeps its pods without them.
+    // Stop the heartbeats before Tokio's clock is advanced, because they use the wall clock. The
+    // last remaining node keeps its pods even without heartbeats.
     heartbeats.abort();
     fast_forward(Duration::from_secs(30)).await;
     assert_eq!(pods.list(&ListParams::default()).await.unwrap().items.len(), 4);
@@ -116,7 +118,8 @@ async fn a_returning_node_loses_its_taints() {
             .then_some(())
     })
     .await;
-    // No other node is ready, so the fault may be anywhere: nothing is evicted.
+    // No other node is ready, so the fault may not be on this node. The node therefore gets no
+    // `NoExecute` taint, and nothing is evicted.
     eventually("its taint", || async {
         let taints = taint_keys_and_effects(&nodes.get("node-1").await.unwrap());
         (taints == ["node.kubernetes.io/unreachable:NoSchedule"]).then_some(())
@@ -124,7 +127,8 @@ async fn a_returning_node_loses_its_taints() {
     .await;
     let returned_node = eventually("the taints to go", || async {
         let node = nodes.get("node-1").await.unwrap();
-        // On a busy machine the grace period may end again first.
+        // On a busy machine, the node's grace period may expire again before the taints are
+        // removed.
         if ready_condition_status(&node) != Some("True") {
             hollow::send_heartbeat(client, "node-1").await;
         }
@@ -154,7 +158,7 @@ async fn no_pods_are_evicted_when_all_nodes_are_unreachable() {
         (placed.count() == 2).then_some(())
     })
     .await;
-    // Without heartbeats both become unreachable, one after the other.
+    // Without heartbeats, both nodes become unreachable, one after the other.
     let nodes: Api<Node> = Api::all(client.clone());
     eventually("two unreachable nodes that keep their pods", || async {
         let nodes = nodes.list(&ListParams::default()).await.unwrap().items;

@@ -1,4 +1,4 @@
-//! Preemption with the real scheduler, after upstream's conformance tests.
+//! Tests preemption with the real scheduler. The tests follow the conformance tests of Kubernetes.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -17,10 +17,10 @@ use tokio::task::JoinHandle;
 
 use crate::{Cluster, eventually, hollow, typed};
 
-/// A resource that only these tests request.
+/// An extended resource that only the pods of these tests request.
 const TEST_RESOURCE: &str = "example.com/room";
 
-/// Starts the scheduler.
+/// Starts the real scheduler for the test cluster.
 pub(crate) fn start_scheduler(cluster: &Cluster) -> JoinHandle<()> {
     let (explainer, questions) = skiff_scheduler::Explainer::new();
     cluster.server.set_scheduler(Some(Arc::new(move |pod| {
@@ -35,7 +35,8 @@ pub(crate) fn start_scheduler(cluster: &Cluster) -> JoinHandle<()> {
     })
 }
 
-/// Starts the scheduler, and two nodes with this much room.
+/// Starts the scheduler and two hollow nodes. Each node offers the amount `room` of the test
+/// resource.
 pub(crate) async fn start_scheduler_and_nodes(
     cluster: &Cluster,
     room: &str,
@@ -47,7 +48,8 @@ pub(crate) async fn start_scheduler_and_nodes(
         let room = json!({ "cpu": "4", "memory": "8Gi", "pods": "110", TEST_RESOURCE: room });
         let status = json!({ "status": { "capacity": room, "allocatable": room } });
         api.patch_status(name, &PatchParams::default(), &Patch::Merge(&status)).await.unwrap();
-        // Pods would preempt each other on the first node while the second is tainted.
+        // Wait until the node has no taints. While the second node is tainted, pods would preempt
+        // each other on the first node.
         eventually(&format!("{name} without taints"), || async {
             let spec = api.get(name).await.unwrap().spec.unwrap_or_default();
             spec.taints.unwrap_or_default().is_empty().then_some(())
@@ -88,9 +90,9 @@ async fn fetch_scheduling_explanation(client: &Client, pod: &str) -> Explanation
     client.request(http::Request::get(path).body(Vec::new()).unwrap()).await.unwrap()
 }
 
-/// "validates basic preemption works", "validates lower priority pod preemption by
-/// critical pod" and "validates pod disruption condition is added to the preempted
-/// pod".
+/// Covers three conformance tests of Kubernetes: "validates basic preemption works", "validates
+/// lower priority pod preemption by critical pod" and "validates pod disruption condition is added
+/// to the preempted pod".
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_least_important_pod_makes_room_that_is_kept() {
     const BLOCKING_FINALIZER: &str = "example.com/hold";
@@ -123,7 +125,8 @@ async fn the_least_important_pod_makes_room_that_is_kept() {
     let waiting = fetch_scheduling_explanation(client, "preemptor").await;
     assert_eq!((waiting.verdict, waiting.node.as_deref()), (Verdict::Preempting, Some(&*node)));
 
-    // A pod that arrives meanwhile does not get the room, although it would fit.
+    // The freed resources are reserved for the preemptor. A pod that arrives meanwhile does not get
+    // them, although it would fit.
     add_pod(&pods, "late", pod_spec_with_priority("low", "2"), &[]).await;
     eventually("the refusal of the late pod", || async {
         let pod = pods.get("late").await.unwrap();
@@ -155,8 +158,9 @@ async fn the_least_important_pod_makes_room_that_is_kept() {
     tasks.iter().for_each(JoinHandle::abort);
 }
 
-/// "runs ReplicaSets to verify preemption running path": the replacements of the
-/// victims do not take the room back, and nobody is preempted twice.
+/// Covers the conformance test "runs ReplicaSets to verify preemption running path". The
+/// replacements of the victims must not take the freed resources back, and no pod is preempted
+/// twice.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn replacements_of_victims_do_not_take_the_room_back() {
     let cluster = Cluster::start().await;
@@ -174,7 +178,7 @@ async fn replacements_of_victims_do_not_take_the_room_back() {
                 if seen.insert(pod.uid()) {
                     names.push(pod.labels().get("name").cloned().unwrap_or_default());
                 }
-                // The last one comes after everything else has settled.
+                // The test creates the pod `end` last, after all other pods have settled.
                 if pod.name_any() == "end" {
                     break;
                 }
@@ -185,7 +189,7 @@ async fn replacements_of_victims_do_not_take_the_room_back() {
     });
     let spec_on_first_node = |class: &str, room: &str| {
         let mut spec = pod_spec_with_priority(class, room);
-        // Hollow nodes have no host name label.
+        // Select the node by its name, because hollow nodes have no host name label.
         spec["affinity"] = json!({ "nodeAffinity": { "requiredDuringSchedulingIgnoredDuringExecution": {
             "nodeSelectorTerms": [{ "matchFields": [{ "key": "metadata.name", "operator": "In", "values": ["node-1"] }] }] } } });
         spec
@@ -216,7 +220,7 @@ async fn replacements_of_victims_do_not_take_the_room_back() {
         (pods.len() == 4 && pods.iter().filter(is_unschedulable).count() == 2).then_some(())
     })
     .await;
-    // Its scheduling comes after any reaction to the refusals.
+    // When this last pod is scheduled, any reaction to the unschedulable pods has already happened.
     add_pod(&pods, "end", json!({ "containers": [{ "name": "c", "image": "x" }] }), &[]).await;
     wait_for_node_name(&pods, "end").await;
     assert_eq!(created.await.unwrap(), ["", "", "p1", "p1", "p2", "p2", "p3"]);
@@ -224,7 +228,8 @@ async fn replacements_of_victims_do_not_take_the_room_back() {
     tasks.iter().for_each(JoinHandle::abort);
 }
 
-/// "verify PriorityClass endpoints can be operated with different HTTP methods".
+/// Covers the conformance test "verify PriorityClass endpoints can be operated with different HTTP
+/// methods".
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_the_description_of_a_priority_class_can_change() {
     let cluster = Cluster::start().await;

@@ -1,4 +1,5 @@
-//! ResourceQuotas: usage in their status after creations, deletions and ended pods.
+//! Tests that the usage in a ResourceQuota's status is updated when objects are created or deleted,
+//! and when pods finish.
 
 use k8s_openapi::api::core::v1::{ConfigMap, Pod, ResourceQuota};
 use kube::Api;
@@ -26,7 +27,8 @@ async fn the_status_of_a_quota_follows_creations_and_deletions() {
         "spec": { "hard": { "pods": "3", "requests.cpu": "1", "configmaps": "5", "count/leases.coordination.k8s.io": "1", "count/things.example.com": "1" } },
     }));
     quotas.create(&PostParams::default(), &quota).await.unwrap();
-    // `kube-root-ca.crt` is there already or comes.
+    // The usage includes the ConfigMap `kube-root-ca.crt`, which already exists or will soon be
+    // created.
     let usage = |pods: &str, cpu: &str, maps: &str| json!({ "pods": pods, "requests.cpu": cpu, "configmaps": maps, "count/leases.coordination.k8s.io": "0" });
     wait_for_quota_usage(&quotas, usage("0", "0", "1")).await;
 

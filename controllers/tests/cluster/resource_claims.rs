@@ -1,4 +1,4 @@
-//! Pods that name ResourceClaims, with the real scheduler.
+//! Tests pods that refer to ResourceClaims, with the real scheduler.
 
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::resource::v1::{ResourceClaim, ResourceClaimTemplate};

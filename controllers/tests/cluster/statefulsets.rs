@@ -1,4 +1,5 @@
-//! StatefulSets: order, updates over a change of leader, claims and adoption.
+//! Tests StatefulSets: the order of pods, updates during a change of the leader, claims, and
+//! adoption.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -41,7 +42,8 @@ pub(crate) fn image_patch(image: &str) -> Value {
     json!({ "spec": { "template": { "spec": { "containers": [{ "name": "main", "image": image }] } } } })
 }
 
-/// Waits until the set has all its pods, `updated` of them from the newest template.
+/// Waits until all pods of the StatefulSet are available, and `updated` of these pods have the
+/// newest template.
 pub(crate) async fn wait_until_settled(client: &Client, name: &str, updated: i32) -> StatefulSet {
     let api: Api<StatefulSet> = Api::namespaced(client.clone(), "default");
     eventually(&format!("{updated} updated pods of {name}"), || async {
@@ -57,7 +59,7 @@ pub(crate) async fn wait_until_settled(client: &Client, name: &str, updated: i32
     .await
 }
 
-/// The pods of a set: their uids and images by name.
+/// Returns the UID and the image of each pod of a StatefulSet. The key is the pod's name.
 async fn pod_uids_and_images(client: &Client, set: &str) -> BTreeMap<String, (String, String)> {
     let api: Api<Pod> = Api::namespaced(client.clone(), "default");
     let listed = api.list(&ListParams::default().labels(&format!("app={set}"))).await.unwrap();
@@ -89,7 +91,7 @@ async fn a_stateful_set_updates_rolls_back_and_scales() {
     assert_eq!(second.labels()["apps.kubernetes.io/pod-index"], "1");
     assert_eq!(Some(&second.labels()[REVISION_LABEL]), first.current_revision.as_ref());
 
-    // A canary, and then the whole update while the leader changes.
+    // First update only one canary pod. Then update the other pods while the leader changes.
     patch_stateful_set(
         &client,
         "db",
@@ -119,7 +121,7 @@ async fn a_stateful_set_updates_rolls_back_and_scales() {
     assert_eq!(hollow_state.created_pods.load(Ordering::Relaxed), 6, "each pod was replaced once");
     assert_eq!(*hollow_state.min_ready_pods.lock().unwrap(), Some(2), "one at a time");
 
-    // The old template, as `kubectl rollout undo` sends it.
+    // Roll back by restoring the old template, as `kubectl rollout undo` does.
     patch_stateful_set(&client, "db", image_patch("db:1")).await;
     let rolled_back = wait_until_settled(&client, "db", 3).await;
     let revisions: Api<ControllerRevision> = Api::namespaced(client.clone(), "default");
@@ -183,7 +185,7 @@ async fn a_stateful_set_adopts_pods_and_replaces_evicted_ones() {
     wait_until_settled(client, "db", 2).await;
     assert_eq!(pod_uids_and_images(client, "db").await, before, "the new set has the old pods");
 
-    // As a node reports an eviction.
+    // Report the pod as evicted, in the same way as a node would.
     let api: Api<Pod> = Api::namespaced(client.clone(), "default");
     let evicted = json!({ "status": { "phase": "Failed", "reason": "Evicted" } });
     api.patch_status("db-1", &PatchParams::default(), &Patch::Merge(&evicted)).await.unwrap();

@@ -1,4 +1,5 @@
-//! Token Secrets from their creation to the end of their tokens.
+//! Tests the Secrets that contain ServiceAccount tokens, from their creation until their tokens
+//! become invalid.
 
 use k8s_openapi::api::authentication::v1::TokenReview;
 use k8s_openapi::api::core::v1::{Secret, ServiceAccount};
@@ -69,7 +70,7 @@ async fn a_token_lasts_as_long_as_its_secret_and_its_account() {
         eventually("a Secret without an account is deleted", || is_deleted(name)).await;
     }
 
-    // The account is replaced while no master leads.
+    // Delete and recreate the ServiceAccount while no controllers are running.
     let third = wait_for_token(&secrets, "b").await;
     cluster.stop_controllers().await;
     accounts.delete("robot", &DeleteParams::default()).await.unwrap();

@@ -1,4 +1,4 @@
-//! Deployments, DaemonSets, Jobs, and the endpoints of services.
+//! Tests Deployments, DaemonSets, Jobs, and the endpoints of Services.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -76,7 +76,7 @@ async fn a_deployment_rolls_out_rolls_back_and_scales() {
     assert_eq!(progressing_reason(&first), "NewReplicaSetAvailable");
     assert_eq!(hollow_state.created_pods.load(Ordering::Relaxed), 4, "no pod was made twice");
 
-    // A new image: the surge is one pod, and none may be unavailable.
+    // Roll out a new image. The strategy allows one extra pod, and no unavailable pod.
     hollow_state.reset_min_and_max();
     patch_deployment(client, "web", image_patch("web:2")).await;
     let second = wait_for_rollout(client, "web").await;
@@ -85,7 +85,7 @@ async fn a_deployment_rolls_out_rolls_back_and_scales() {
     assert_eq!(*hollow_state.max_live_pods.lock().unwrap(), 5);
     assert_eq!(hollow_state.created_pods.load(Ordering::Relaxed), 8, "each pod was replaced once");
 
-    // The old template, as `kubectl rollout undo` sends it.
+    // Roll back by restoring the old template, as `kubectl rollout undo` does.
     patch_deployment(client, "web", image_patch("web:1")).await;
     let third = wait_for_rollout(client, "web").await;
     assert_eq!(third.annotations()["deployment.kubernetes.io/revision"], "3");
@@ -207,7 +207,7 @@ async fn endpoints_follow_the_pods() {
     })
     .await;
 
-    // A pod that is being deleted leaves the endpoints before it has ended.
+    // A terminating pod stops being a ready endpoint before the pod has exited.
     nodes.abort();
     let pods: Api<Pod> = Api::namespaced(client.clone(), "default");
     let victim = pods.list(&ListParams::default()).await.unwrap().items[0].name_any();
@@ -215,7 +215,7 @@ async fn endpoints_follow_the_pods() {
     eventually("two endpoints", || slices_with_ready_endpoints(2)).await;
     assert!(pods.get_opt(&victim).await.unwrap().is_some(), "it still runs");
 
-    // The slices are deleted with their service.
+    // The EndpointSlices are deleted together with their Service.
     services.delete("web", &DeleteParams::default()).await.unwrap();
     eventually("no slices", || async {
         slices.list(&web_slices).await.unwrap().items.is_empty().then_some(())
@@ -350,7 +350,8 @@ async fn a_daemon_runs_on_every_node_and_is_updated() {
     let revisions: Api<ControllerRevision> = Api::namespaced(client.clone(), "default");
     assert_eq!(revisions.list(&ListParams::default()).await.unwrap().items.len(), 2);
 
-    // Users change a selector in this way without losing the pods.
+    // Delete the DaemonSet, but orphan its pods. This is how users change a selector without losing
+    // the pods.
     sets.delete("log", &DeleteParams::orphan()).await.unwrap();
     eventually("the set to go", || async {
         sets.get_opt("log").await.unwrap().is_none().then_some(())

@@ -1,8 +1,9 @@
-//! Tells the gateway the namespaces of pods that Services name by their address.
+//! Tells the gateway the namespaces of the pods to which Services refer by IP address.
 //!
-//! The gateway keeps routes in their namespace, but reads no other pods. It knows those that a
-//! Service selects. An annotation of its own pods adds those that only hand-made endpoints or an
-//! `externalName` lead to. That list is short and rarely changes.
+//! The gateway must keep a route from reaching pods of another namespace, but it does not read
+//! those pods. It already knows the pods that a Service selects. Other pods can be reached only
+//! through manually created endpoints or an `externalName`. This controller lists their addresses
+//! in an annotation of the gateway's pods. The list is short and rarely changes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -21,15 +22,17 @@ use crate::framework::indexes::{has_selector, service_of};
 use crate::framework::meta;
 use crate::framework::queue::Queue;
 
-/// Most addresses in the annotation, whose size is limited. The gateway refuses the others.
+/// The maximum number of addresses in the annotation, whose size is limited. The gateway refuses to
+/// use pod addresses that did not fit.
 const MAX_ADDRESSES: usize = 1500;
 
-/// The addresses that users had named at the last pass. Changes of other pods need no pass.
+/// The addresses that appeared in manually created endpoints or in an `externalName` during the
+/// last pass. A change of a pod needs a pass only if the pod has one of these addresses.
 #[derive(Clone, Default)]
 pub(super) struct ReferencedAddresses(Arc<Mutex<BTreeSet<IpAddr>>>);
 
 impl ReferencedAddresses {
-    /// Queues the changes that can change the annotation.
+    /// Creates an empty set, and subscribes `queue` to all changes that can affect the annotation.
     pub(super) fn new_with_watches(queue: &Queue<&'static str>, caches: &Caches) -> Self {
         let referenced = Self::default();
         queue.watches(&caches.services, |old, new| {
@@ -57,7 +60,8 @@ impl ReferencedAddresses {
         referenced
     }
 
-    /// The desired value of the annotation.
+    /// Returns the desired value of the annotation `POD_ADDRESSES`, which is a JSON map from
+    /// namespaces to pod addresses. Returns `None` if there are no such addresses.
     pub(super) fn desired_annotation(&self, caches: &Caches) -> Option<String> {
         let addresses = |generated: bool| -> BTreeSet<IpAddr> {
             let mut slices = caches.slices.all();
@@ -68,7 +72,8 @@ impl ReferencedAddresses {
         referenced.extend(
             caches.services.all().iter().filter_map(|service| external_name_address(service)),
         );
-        // Before the further reads, so that a change after them queues another pass.
+        // Save the addresses before reading the other caches, so that any change after those reads
+        // queues another pass.
         self.0.lock().clone_from(&referenced);
         let selected = addresses(true);
         let pods = caches.pods.all();
@@ -95,7 +100,8 @@ fn is_generated_from_selector(slice: &EndpointSlice, services: &Cache<Service>) 
             .is_some_and(|service| has_selector(&service))
 }
 
-/// The address in an `externalName` such as `10.244.0.7` or `10-244-0-7.shop.pod.cluster.local`.
+/// Returns the IP address in a Service's `externalName`, such as `10.244.0.7` or
+/// `10-244-0-7.shop.pod.cluster.local`.
 fn external_name_address(service: &Service) -> Option<IpAddr> {
     let name = service.spec.as_ref()?.external_name.as_deref()?;
     let label = name.split('.').next()?;
@@ -112,7 +118,9 @@ fn slice_addresses(slice: &EndpointSlice) -> impl Iterator<Item = IpAddr> {
         .filter_map(|text| text.parse().ok())
 }
 
-/// A pod's own addresses. One that has ended still shows them, but another pod may have them.
+/// Returns the addresses that belong to the pod alone. A pod in the host's network has none. A
+/// terminated pod has none either: its status still shows addresses, but another pod may be using
+/// them.
 fn pod_addresses(pod: &Pod) -> impl Iterator<Item = IpAddr> {
     let has_own_addresses = !is_terminal(pod) && spec(pod).host_network != Some(true);
     let pod_ips = pod

@@ -1,14 +1,15 @@
-//! Status of Skiff's GatewayClasses.
+//! Computes the status of the GatewayClasses that Skiff serves.
 
 use jiff::Timestamp;
 use kube::api::DynamicObject;
 use serde_json::{Value, json};
 use skiff_api::{conditions, meta};
 
-/// Supported features, sorted, as the conformance suite names them. It runs their tests.
+/// The sorted list of supported features, with the names that the Gateway API conformance suite
+/// uses. The suite runs the tests of these features.
 const FEATURES: &str = include_str!("features.txt");
 
-/// The new status of a class, if it changes.
+/// Returns the new status of a GatewayClass, or `None` if its status is already correct.
 pub(super) fn plan_status(class: &DynamicObject, now: Timestamp) -> Option<Value> {
     let (status, reason, message) = match class.data["spec"]["parametersRef"] {
         Value::Null => ("True", "Accepted", "Skiff serves the Gateways of this class"),

@@ -1,7 +1,8 @@
-//! Tells each pod of the gateway which ports other pods have on its node. Pure.
+//! Computes the annotation that tells each gateway pod which host ports other pods use on its node.
+//! This file does no I/O.
 //!
-//! A `hostPort` is a forwarding rule without a socket. The gateway could bind that port,
-//! and would get none of its traffic.
+//! A `hostPort` is a forwarding rule, not a socket. The gateway could therefore bind such a port
+//! without an error, but would receive none of its traffic.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -14,15 +15,17 @@ use skiff_api::pod::node_name;
 use crate::framework::meta::{self, Key};
 use crate::framework::pods::host_ports;
 
-/// Most ports in one annotation, whose size is limited. The lowest ones are listed.
+/// The maximum number of ports in one annotation, whose size is limited. If there are more ports,
+/// the lowest are listed.
 const MAX_PORTS: usize = 500;
 
-/// Whether a change of this pod can change an annotation.
+/// Returns true if a change of this pod can affect the annotation `HOST_PORTS` of a gateway pod.
 pub(super) fn affects_annotations(pod: &Pod) -> bool {
     is_gateway_pod(pod) || host_ports(pod).next().is_some()
 }
 
-/// The gateway's pods whose annotation is outdated, each with the desired value.
+/// Returns the name of each gateway pod whose annotation `HOST_PORTS` is outdated, with the desired
+/// value. `None` means that the annotation must be removed.
 pub(super) fn plan_annotations(pods: &[Arc<Pod>]) -> Vec<(&str, Option<String>)> {
     let mut by_node = HashMap::<&str, BTreeMap<_, _>>::new();
     for pod in pods.iter().filter(|pod| !node_name(pod).is_empty()) {

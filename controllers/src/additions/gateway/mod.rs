@@ -1,9 +1,13 @@
-//! Gateway controller: runs the gateway's pods while an Ingress or Gateway asks for them.
+//! Gateway controller, which runs the gateway's pods for as long as an Ingress or a Gateway needs
+//! them.
 //!
-//! Reads Ingresses, Gateways, their classes, Nodes, pods, Services and their slices. Writes the
-//! gateway's DaemonSet, ServiceAccount and Secret, two annotations of its pods, and the status of
-//! GatewayClasses, which users await before any pod runs. The pods write every other status.
-//! An Ingress whose class does not exist gets an Event from here, since no pod may run for it.
+//! The controller reads Ingresses, Gateways, their classes, Nodes, pods, Services and
+//! EndpointSlices. It writes the gateway's DaemonSet, ServiceAccount and Secret, and two
+//! annotations of the gateway's pods. It also writes the status of GatewayClasses, because users
+//! wait for that status before any gateway pod runs. The gateway's pods write all other statuses.
+//!
+//! If an Ingress refers to a class that does not exist, this controller records the Event, because
+//! possibly no gateway pod runs that could record it.
 
 mod addresses;
 mod authority;
@@ -41,8 +45,8 @@ use crate::framework::runner::{Controller, Next};
 
 const NETWORKING: &str = "networking.k8s.io";
 
-/// The controller. Its kinds may be missing, so it has caches of its own, for which no
-/// other controller waits.
+/// The gateway controller. The kinds that it reads may not be installed in the cluster. It
+/// therefore has its own caches, so that no other controller waits for them.
 pub(crate) struct GatewayController {
     context: Context,
     ingresses: Cache<DynamicObject>,
@@ -51,13 +55,15 @@ pub(crate) struct GatewayController {
     gateway_classes: Cache<DynamicObject>,
     listener_sets: Cache<DynamicObject>,
     referenced_addresses: ReferencedAddresses,
-    /// The uids and classes of the Ingresses that have their Event.
+    /// The uid and the class name of each Ingress for which the Event `UnknownClass` was already
+    /// recorded.
     warned: Mutex<BTreeSet<(Option<String>, String)>>,
     daemon: ManagedDaemonSet,
 }
 
 impl GatewayController {
-    /// The controller and its queue, which has one key.
+    /// Creates the controller and its work queue. The queue has only one key, because each pass
+    /// handles the whole cluster.
     pub(crate) fn new(context: &Context) -> (Arc<Self>, Queue<&'static str>) {
         let queue = Queue::new();
         let new_class_cache = || {
@@ -108,7 +114,7 @@ impl GatewayController {
         (Arc::new(controller), queue)
     }
 
-    /// Feeds the caches until cancelled.
+    /// Runs the watches that fill this controller's caches, until `cancel` is cancelled.
     pub(crate) async fn run_watches(
         self: Arc<Self>,
         cancel: CancellationToken,
@@ -144,7 +150,7 @@ impl GatewayController {
         }
     }
 
-    /// The hosts that get a certificate from the ingress CA.
+    /// Returns the host names that get a certificate from the ingress CA.
     fn certificate_hosts(&self) -> BTreeSet<String> {
         let gateways = self.served_gateways();
         let mut listener_sets = self.listener_sets.all();
@@ -272,7 +278,8 @@ impl Controller for GatewayController {
     }
 }
 
-/// The class of an Ingress, if it has no IngressClass and Skiff does not stand in for it.
+/// Returns the class name of an Ingress if no IngressClass has that name, unless Skiff serves that
+/// class even without an IngressClass.
 fn missing_ingress_class<'a>(
     ingress: &'a DynamicObject,
     classes: &Cache<DynamicObject>,
@@ -282,8 +289,9 @@ fn missing_ingress_class<'a>(
     })
 }
 
-/// Moves an object between classes. Returns whether a class got its first object or lost
-/// its last; other changes need no pass.
+/// Updates the number of objects per class after an object has moved from the class `old` to the
+/// class `new`. Returns true if a class got its first object or lost its last object. Other changes
+/// need no pass.
 fn update_class_counts(
     counts: &mut HashMap<String, usize>,
     old: Option<String>,

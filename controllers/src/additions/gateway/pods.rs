@@ -6,8 +6,9 @@ use skiff_api::untyped::Place as _;
 
 use crate::additions::daemon::{self, DaemonObjects, env_var_from_field};
 
-/// In the host's network a pod sees its clients' addresses, and cannot bind a port that another
-/// program has; a `hostPort` would take it away from that program.
+/// Returns the gateway's pod template and Secret. The pod uses the host's network, so it sees its
+/// clients' addresses and cannot bind a port that another process uses. A `hostPort` would instead
+/// take the port's traffic away from that process.
 pub(super) fn gateway_daemon_objects() -> DaemonObjects {
     let env = json!([
         env_var_from_field("SKIFF_POD_NAME", "metadata.name"),
@@ -15,10 +16,11 @@ pub(super) fn gateway_daemon_objects() -> DaemonObjects {
         {"name": "SKIFF_GATEWAY_TOKEN", "valueFrom": {"secretKeyRef": {"name": NAME, "key": "token"}}},
     ]);
     let mut container = daemon::skiff_container("gateway", env, &["NET_BIND_SERVICE"]);
-    // Large uploads wait here for their length. The gateway bounds them itself.
+    // Large uploads are buffered in this volume until their length is known. The gateway itself
+    // limits their size.
     container.put(&["volumeMounts"], json!([{"name": "uploads", "mountPath": "/tmp"}]));
-    // The command itself waits up to 10 seconds. A restart does not help a gateway that is waiting
-    // for the API server, so the threshold is high.
+    // The probe's command itself waits for up to 10 seconds. The failure threshold is high, because
+    // a restart does not help a gateway that is waiting for the API server.
     let probe = json!({
         "exec": {"command": STARTUP_PROBE},
         "timeoutSeconds": 30,

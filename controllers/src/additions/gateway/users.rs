@@ -1,4 +1,5 @@
-//! Reduces cached Ingresses, Gateways and ListenerSets to their class and their hosts. Pure.
+//! Reduces cached Ingresses, Gateways and ListenerSets to their class and their host names. These
+//! objects are the *users* of a class. This file does no I/O.
 
 use std::collections::{BTreeSet, HashSet};
 
@@ -9,21 +10,25 @@ use skiff_api::untyped::{items, text};
 
 use crate::framework::meta;
 
-/// Most hosts of one object, so that it leaves room for those of others.
+/// The maximum number of hosts that are taken from one object, so that there is room for the hosts
+/// of other objects.
 const MAX_HOSTS: usize = 5000;
 
-/// The class of a stripped object. For a ListenerSet it is its Gateway, as `NAMESPACE/NAME`.
+/// Returns the class of an object that `strip_to_class_and_hosts` has reduced. For a ListenerSet,
+/// returns its parent Gateway as `NAMESPACE/NAME`.
 pub(super) fn class_or_parent(user: &DynamicObject) -> Option<&str> {
     user.data[0].as_str()
 }
 
-/// The hosts of a stripped object that get a certificate from the ingress CA.
+/// Returns the object's hosts that get a certificate from the ingress CA.
+/// `strip_to_class_and_hosts` must have reduced the object.
 pub(super) fn certificate_hosts(user: &DynamicObject) -> impl Iterator<Item = &str> {
     text(&user.data[1]).split_whitespace()
 }
 
-/// Of hosts with their namespaces, those that no wildcard of the same namespace covers. Clients
-/// refuse a wildcard directly below a top-level domain.
+/// Takes pairs of a namespace and a host, and returns the hosts that no wildcard of the same
+/// namespace covers. A wildcard directly below a top-level domain, such as `*.com`, covers no host,
+/// because clients reject it.
 pub(super) fn hosts_not_covered_by_wildcards(
     namespaced_hosts: &[(&str, &str)],
 ) -> BTreeSet<String> {
@@ -39,7 +44,8 @@ pub(super) fn hosts_not_covered_by_wildcards(
     uncovered.map(|&(_, host)| host.to_owned()).collect()
 }
 
-/// Keeps only what [`class`] and [`hosts`] read.
+/// Reduces the object to the data that [`class_or_parent`] and [`certificate_hosts`] read, so that
+/// the cache needs less memory.
 pub(super) fn strip_to_class_and_hosts(object: &mut DynamicObject) {
     let spec = &object.data["spec"];
     let metadata = &object.metadata;
@@ -65,7 +71,8 @@ pub(super) fn strip_to_class_and_hosts(object: &mut DynamicObject) {
     object.metadata.labels = None;
 }
 
-/// All hosts, including those with a Secret: it may be missing or damaged.
+/// Returns all hosts of an Ingress. Hosts that have their own TLS Secret are included, because that
+/// Secret may be missing or damaged.
 fn ingress_hosts(ingress: &DynamicObject) -> BTreeSet<String> {
     let spec: &Value = &ingress.data["spec"];
     let annotation = |name: &str| {
@@ -91,7 +98,8 @@ fn ingress_hosts(ingress: &DynamicObject) -> BTreeSet<String> {
     hosts
 }
 
-/// Whether it is a DNS name or a wildcard. Clients send no IP address as a server name.
+/// Returns true if `host` is a DNS name or a wildcard name. IP addresses are excluded, because TLS
+/// clients never send an address as the server name (SNI).
 fn is_dns_name_or_wildcard(host: &str) -> bool {
     let is_label = |label: &str| {
         !label.is_empty() && label.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')

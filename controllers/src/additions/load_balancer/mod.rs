@@ -1,12 +1,12 @@
 //! Load balancer controller: assigns addresses to Services of type LoadBalancer.
 //!
-//! Reads Services, Nodes, EndpointSlices, the host ports of pods, and the ConfigMap
-//! `kube-system/skiff-load-balancer`. Writes `status.loadBalancer` and one condition of
-//! Services, nothing else.
+//! The controller reads Services, Nodes, EndpointSlices, the host ports of pods, and the ConfigMap
+//! `kube-system/skiff-load-balancer`. It writes only `status.loadBalancer` and one condition of
+//! Services.
 //!
-//! The addresses in use are those in the Services; no second record could disagree. One
-//! queue key stands for all Services, and a pass waits until the cache shows the writes
-//! of the previous one, so no address is assigned twice.
+//! The Services' statuses are the only record of the addresses in use, so no second record can
+//! disagree with them. No address is assigned twice, for two reasons. Each pass handles all
+//! Services, and a pass waits until the cache shows the writes of the previous pass.
 
 mod nodes;
 mod plan;
@@ -38,17 +38,19 @@ use plan::{AddressAssignment, ClusterSnapshot, is_load_balancer, plan_addresses,
 use settings::LoadBalancerSettings;
 
 const COMPONENT: &str = "service-controller";
-/// Delay of a pass that is ahead of the cache.
+/// The time after which a pass is retried if the cache does not show the controller's last write
+/// yet.
 const STALE_CACHE_DELAY: Duration = Duration::from_millis(100);
 
 pub(crate) struct LoadBalancerController {
     context: Context,
-    /// The revision of the newest write.
+    /// The revision of this controller's newest write to a Service.
     last_written_revision: AtomicU64,
 }
 
 impl LoadBalancerController {
-    /// The controller and its queue, which has only one key.
+    /// Creates the controller and its work queue. The queue has only one key, because each pass
+    /// handles all Services.
     pub(crate) fn new(context: &Context) -> (Arc<Self>, Queue<()>) {
         let queue = Queue::new();
         let caches = &context.caches;
@@ -83,7 +85,8 @@ impl LoadBalancerController {
         )
     }
 
-    /// The settings; `None` if they are invalid.
+    /// Reads the settings from the cached ConfigMap. If they are invalid, records a warning Event
+    /// and returns `None`.
     fn read_settings(&self) -> Option<LoadBalancerSettings> {
         let Some(map) = self.context.caches.balancer_settings.all().pop() else {
             return Some(LoadBalancerSettings::default());
@@ -171,7 +174,7 @@ impl Controller for LoadBalancerController {
         });
         let mut outcome = Ok(Next::OnChange);
         for (service, assignment) in plan {
-            // A failed write must not hold up the other Services.
+            // If one write fails, the other Services must still be updated.
             if let Err(err) = self.apply_assignment(service, assignment).await {
                 outcome = Err(err);
             }

@@ -1,4 +1,5 @@
-//! Assigns the nodes' own addresses to load balancers, where their ports are free.
+//! Assigns the nodes' own addresses to Services of type LoadBalancer. A Service gets a node's
+//! address only if all of the Service's ports are free on that node.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::net::IpAddr;
@@ -16,6 +17,7 @@ use super::pool::metallb_annotation;
 use crate::framework::meta::{self, Key};
 use crate::framework::pods::host_ports;
 
+/// Returns one assignment of node addresses for each of `services`, in the same order.
 pub(super) fn plan_node_addresses(
     services: &[&Service],
     cluster: &ClusterSnapshot,
@@ -60,7 +62,7 @@ pub(super) fn plan_node_addresses(
     assignments
 }
 
-/// The reason why a Service does not get a port of a node.
+/// The reason why a Service cannot use a port on a node's address.
 #[derive(Debug, thiserror::Error)]
 enum PortInUse {
     #[error("{port} on node {node} is used by Skiff's gateway (service {owner}) or another \
@@ -75,13 +77,15 @@ enum PortInUse {
     ByOther { port: String, node: String, user: String },
 }
 
-/// One address of a node, with its ports.
+/// Tracks which ports of one node address are reserved and in use, while the address is assigned to
+/// Services.
 struct NodeAddressPorts<'a> {
     node: &'a str,
     cluster: &'a ClusterSnapshot,
     address: IpAddr,
     reserved: BTreeSet<&'a str>,
-    /// The user of each port and protocol that rules forward already.
+    /// The ports (number and protocol) that already have a forwarding rule, each with a description
+    /// of what uses the port.
     users: HashMap<(i32, String), String>,
 }
 
@@ -105,7 +109,8 @@ impl<'a> NodeAddressPorts<'a> {
                         .iter()
                         .any(|namespace| namespace == meta::namespace(&service.metadata));
             for port in spec.ports.iter().flatten() {
-                // A load balancer may name its own port as node port or external address.
+                // A LoadBalancer Service may also use its own port as a node port or on an external
+                // IP. That is not a conflict.
                 let is_own_port =
                     |number| number == port.port && spec.type_.as_deref() == Some("LoadBalancer");
                 let numbers =
@@ -119,7 +124,8 @@ impl<'a> NodeAddressPorts<'a> {
         Self { node, cluster, address, reserved, users }
     }
 
-    /// Takes all ports of a Service or none. Returns false while the node has not answered.
+    /// Takes all ports of a Service on this address, or none of them. Returns `Ok(false)` if the
+    /// node has not yet reported that it has reserved the ports.
     fn take_ports(&mut self, service: &Service) -> Result<bool, PortInUse> {
         let key =
             |frontend: &Frontend| (i32::from(frontend.socket.port()), frontend.protocol.clone());
@@ -152,7 +158,8 @@ impl<'a> NodeAddressPorts<'a> {
         Ok(is_reserved)
     }
 
-    /// The Service of the Ingresses or the Gateway that want this port on every node.
+    /// Returns the Service that the gateway manages for the Ingresses or the Gateway that need this
+    /// port on every node.
     fn gateway_service_on_port(&self, frontend: &Frontend) -> Option<Key> {
         let service = self.cluster.services.iter().find(|service| {
             meta::label(&service.metadata, gateway::MANAGED_BY) == Some(gateway::NAME)
@@ -163,7 +170,8 @@ impl<'a> NodeAddressPorts<'a> {
     }
 }
 
-/// Whether the status has `address` with all of the Service's current ports.
+/// Returns true if the Service's status already lists `address` with all of the Service's current
+/// ports.
 pub(super) fn status_has_address_and_ports(service: &Service, address: IpAddr) -> bool {
     let status = service.status.iter().filter_map(|status| status.load_balancer.as_ref());
     let entries = status.flat_map(|status| status.ingress.iter().flatten());

@@ -1,6 +1,7 @@
-//! Plans the addresses of all load balancers.
+//! Plans the addresses of all Services of type LoadBalancer.
 //!
-//! A Service keeps what it has while that is valid. The rest goes to the oldest Service.
+//! A Service keeps its addresses for as long as they are valid. The remaining addresses are
+//! assigned to the oldest Service first.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -27,7 +28,8 @@ pub(super) struct ClusterSnapshot {
     pub(super) services: Vec<Arc<Service>>,
     pub(super) nodes: Vec<Arc<Node>>,
     pub(super) pods: Vec<Arc<Pod>>,
-    /// The namespaces of `skiff user`, whose external IPs give way to load balancers.
+    /// The namespaces of the accounts that `skiff user` created. Load balancers take precedence
+    /// over the external IPs of Services in these namespaces.
     pub(super) user_namespaces: Vec<String>,
 }
 
@@ -35,7 +37,8 @@ pub(super) struct ClusterSnapshot {
 pub(super) struct AddressAssignment {
     pub(super) from_pool: bool,
     pub(super) addresses: Vec<IpAddr>,
-    /// One reason why the Service lacks an address that it could have.
+    /// A reason why the Service did not get an address that it could otherwise have. If there are
+    /// several reasons, only one is kept.
     pub(super) obstacle: Option<String>,
 }
 
@@ -55,10 +58,11 @@ impl AddressAssignment {
     }
 }
 
-/// Whether a Service has a ready endpoint on the node with this name.
+/// A function that returns true if a Service has a ready endpoint on the node with the given name.
 pub(super) type HasReadyEndpointFn<'a> = &'a dyn Fn(&Service, &str) -> bool;
 
-/// Our Services with their addresses, and with `None` those that are no longer ours.
+/// Returns each Service that Skiff is responsible for, with its addresses. A Service that Skiff was
+/// responsible for earlier is returned with `None`, so that its status is cleared.
 pub(super) fn plan_addresses<'a>(
     cluster: &'a ClusterSnapshot,
     settings: &LoadBalancerSettings,
@@ -78,7 +82,7 @@ pub(super) fn plan_addresses<'a>(
         plan_pool_addresses(&managed, settings, used.collect())
     };
     for (service, assignment) in managed.iter().zip(&mut assignments) {
-        // Clients take the first address, so the primary family leads.
+        // Clients use the first address, so the addresses of the primary IP family come first.
         let primary = ip_families_as_is_ipv4(service).next();
         assignment.addresses.sort_by_key(|ip| (Some(ip.is_ipv4()) != primary, *ip));
     }
@@ -87,7 +91,7 @@ pub(super) fn plan_addresses<'a>(
     released.chain(managed.into_iter().zip(assignments.into_iter().map(Some))).collect()
 }
 
-/// The merge patch for a Service's status; `None` if it is up to date.
+/// Returns the merge patch for a Service's status, or `None` if the status is up to date.
 pub(super) fn plan_status(
     service: &Service,
     desired: Option<&AddressAssignment>,
@@ -106,7 +110,8 @@ pub(super) fn plan_status(
     let entry = |address: &IpAddr| {
         let mut entry = json!({"ip": address, "ipMode": "VIP"});
         if !desired.from_pool || sharing_key(service).is_some() {
-            // Proxies serve a shared address only for ports that were checked.
+            // This address may be shared with other Services. The status lists the ports that were
+            // checked for conflicts, and the Service proxies serve only those ports.
             let port = |frontend: Frontend| json!({"port": frontend.socket.port(), "protocol": frontend.protocol});
             entry.put(
                 &["ports"],
@@ -138,7 +143,8 @@ fn is_managed_by_skiff(service: &Service, settings: &LoadBalancerSettings) -> bo
     match service.spec.as_ref().and_then(|spec| spec.load_balancer_class.as_deref()) {
         _ if !is_load_balancer(service) => false,
         Some(class) => class == CLASS,
-        // Another program may have assigned an address first.
+        // Leave a Service without a class alone if another load balancer controller has already
+        // assigned an address to it.
         None => {
             !settings.require_class
                 && (condition(service).is_some() || ingress_entries(service).is_empty())
@@ -146,13 +152,13 @@ fn is_managed_by_skiff(service: &Service, settings: &LoadBalancerSettings) -> bo
     }
 }
 
-/// The entries of `status.loadBalancer.ingress`.
+/// Returns the entries of the Service's `status.loadBalancer.ingress` as JSON.
 fn ingress_entries(service: &Service) -> Vec<Value> {
     let status = service.status.iter().filter_map(|status| status.load_balancer.as_ref());
     status.flat_map(|status| status.ingress.iter().flatten()).map(|entry| json!(entry)).collect()
 }
 
-/// For each of the Service's address families, whether it is IPv4.
+/// Yields one value for each of the Service's IP families: true for IPv4, and false for IPv6.
 pub(super) fn ip_families_as_is_ipv4(service: &Service) -> impl Iterator<Item = bool> {
     let families = service.spec.iter().flat_map(|spec| spec.ip_families.iter().flatten());
     families.map(|family| family == "IPv4")

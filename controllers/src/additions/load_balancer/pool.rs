@@ -1,7 +1,9 @@
-//! Assigns addresses of the pools to load balancers, and reads MetalLB's annotations.
+//! Assigns addresses from the configured pools to Services of type LoadBalancer. This file also
+//! reads MetalLB's annotations.
 //!
-//! Holders come first, then Services that name an address, then the rest. A holder follows an
-//! annotation to another address only if it gets that one.
+//! Services that already have an address are handled first. Next come the Services that request a
+//! specific address, and then all others. If an annotation requests another address for a Service,
+//! the Service gives up its current address only if it gets the new address.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
@@ -31,13 +33,16 @@ enum PoolAssignmentError {
     Exhausted(&'static str),
 }
 
-/// `foreign` are the addresses of nodes and of other programs' Services.
+/// Returns one assignment of pool addresses for each of `services`, in the same order. `foreign`
+/// contains the addresses that nodes and the Services of other controllers use.
 pub(super) fn plan_pool_addresses(
     services: &[&Service],
     settings: &LoadBalancerSettings,
     foreign: BTreeSet<IpAddr>,
 ) -> Vec<AddressAssignment> {
-    // A holder that stays may block the move of another, which then stays too.
+    // A Service that cannot get its requested address keeps its current address. Another Service
+    // may have requested that address, and then cannot move either. So repeat the assignment until
+    // no further Service is blocked.
     let mut blocked_moves = HashMap::new();
     loop {
         let mut assignments = assign_once(services, settings, foreign.clone(), &blocked_moves);
@@ -58,7 +63,8 @@ pub(super) fn plan_pool_addresses(
     }
 }
 
-/// `blocked_moves` has the holders that cannot move, by index, with the reasons.
+/// Runs one round of the assignment. `blocked_moves` contains the Services that must keep their
+/// current address. It maps each Service's index to the reason.
 fn assign_once(
     services: &[&Service],
     settings: &LoadBalancerSettings,
@@ -69,12 +75,14 @@ fn assign_once(
         vec![AddressAssignment { from_pool: true, ..AddressAssignment::default() }; services.len()];
     let mut users = AddressUsers { foreign, services: BTreeMap::new() };
     let mut holders = Vec::from_iter(services.iter().zip(&mut assignments).enumerate());
-    // On a shared address, the Service whose ports have changed is the one that yields.
+    // If Services on a shared address now have conflicting ports, the Service whose ports have
+    // changed must lose the address. So that Service is handled last.
     holders.sort_by_cached_key(|(_, (service, _))| {
         !assigned(service).iter().all(|ip| status_has_address_and_ports(service, *ip))
     });
     for (index, (service, assignment)) in holders {
-        // An invalid annotation takes no working address away.
+        // If the Service's request is invalid, ignore the request, so that the Service keeps its
+        // working address.
         let request = AddressRequest::from_service(service, settings)
             .ok()
             .filter(|_| !blocked_moves.contains_key(&index));
@@ -105,23 +113,25 @@ fn assign_once(
     assignments
 }
 
-/// The key of the Services with which this one may share an address.
+/// Returns the value of MetalLB's annotation `allow-shared-ip`. Only Services with the same value
+/// may share an address.
 pub(super) fn sharing_key(service: &Service) -> Option<&str> {
     metallb_annotation(service, "allow-shared-ip")
 }
 
-/// One of MetalLB's annotations, unless it is empty.
+/// Returns the value of MetalLB's annotation `name`, or `None` if it is missing or empty. Both of
+/// MetalLB's prefixes are accepted.
 pub(super) fn metallb_annotation<'a>(service: &'a Service, name: &str) -> Option<&'a str> {
     let read = |prefix: &str| meta::annotation(&service.metadata, &format!("{prefix}/{name}"));
     read("metallb.io").or_else(|| read("metallb.universe.tf")).filter(|value| !value.is_empty())
 }
 
-/// The addresses that a Service asks for.
+/// The addresses and the pool that a Service requests.
 struct AddressRequest<'a> {
     service: &'a Service,
-    /// At most one for each family.
+    /// The specific addresses that the Service requests, at most one for each IP family.
     addresses: Vec<IpAddr>,
-    /// The pool that the Service names.
+    /// The pool that the Service selects with the annotation `address-pool`, if any.
     named_pool: Option<&'a AddressPool>,
     default_pool: &'a AddressPool,
 }
@@ -145,7 +155,8 @@ impl<'a> AddressRequest<'a> {
             }
             addresses.push(ip);
         }
-        // A cluster's only pool has every name.
+        // If the cluster has only the default pool, any pool name selects it, so the annotation is
+        // ignored.
         let name = metallb_annotation(service, "address-pool")
             .filter(|_| !settings.named_pools.is_empty());
         let named = name.map(|name| {
@@ -177,7 +188,7 @@ fn address_unavailable(ip: IpAddr, why: &str) -> PoolAssignmentError {
     PoolAssignmentError::Unavailable(ip, why.to_owned())
 }
 
-/// The users of each address.
+/// Tracks which addresses are in use, and by which Services.
 struct AddressUsers<'a> {
     foreign: BTreeSet<IpAddr>,
     services: BTreeMap<IpAddr, Vec<&'a Service>>,
@@ -248,9 +259,11 @@ impl<'a> AddressUsers<'a> {
     }
 }
 
-/// The reason why two Services cannot share an address.
+/// Returns the reason why two Services cannot share the address `ip`, or `None` if they can. The
+/// text continues an error message.
 fn sharing_conflict(new: &Service, old: &Service, ip: IpAddr) -> Option<&'static str> {
-    // One node announces the address, so with `Local` it needs the pods of both.
+    // Only one node announces the address. With `externalTrafficPolicy: Local`, that node needs the
+    // pods of both Services, so both must select the same pods.
     let local_pod_selector = |service: &Service| {
         let selector = service.spec.as_ref()?.selector.clone().filter(|_| is_local(service))?;
         Some((service.metadata.namespace.clone(), selector))

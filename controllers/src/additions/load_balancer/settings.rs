@@ -1,4 +1,4 @@
-//! Settings of load balancers, from the data of their ConfigMap.
+//! Parses the settings of the load balancer controller from the data of its ConfigMap.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -7,15 +7,18 @@ use ipnet::{IpAddrRange, IpNet, Ipv4AddrRange, Ipv6AddrRange};
 
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct LoadBalancerSettings {
-    /// The default pool. If all pools are empty, nodes lend their addresses.
+    /// The default address pool. If all pools are empty, Services get the addresses of nodes
+    /// instead.
     pub(super) pool: AddressPool,
-    /// Pools for Services that ask for them, or for one of their addresses.
+    /// The additional pools by name. A Service gets an address from such a pool only if it requests
+    /// the pool or one of the pool's addresses.
     pub(super) named_pools: HashMap<String, AddressPool>,
-    /// Whether Services without a `loadBalancerClass` are left to another program.
+    /// If true, Services without a `loadBalancerClass` are left to another load balancer
+    /// controller.
     pub(super) require_class: bool,
 }
 
-/// A mistake in the ConfigMap.
+/// A mistake in the load balancer's ConfigMap.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum SettingsError {
     #[error("requireClass must be true or false")]
@@ -58,7 +61,7 @@ impl LoadBalancerSettings {
     }
 }
 
-/// First and last address of each range.
+/// A pool of IP addresses, stored as the first and the last address of each range.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct AddressPool(Vec<(IpAddr, IpAddr)>);
 
@@ -82,7 +85,8 @@ impl AddressPool {
         self.0.iter().any(|(first, last)| (*first..=*last).contains(&address))
     }
 
-    /// The pool's addresses of one family. There may be too many to walk through.
+    /// Iterates over the pool's addresses of one IP family. A pool can be huge, so do not consume
+    /// the whole iterator.
     pub(super) fn addresses_of_family(&self, ipv4: bool) -> impl Iterator<Item = IpAddr> {
         let ranges = self.0.iter().filter_map(move |range| match *range {
             (IpAddr::V4(first), IpAddr::V4(last)) if ipv4 => {
@@ -97,7 +101,8 @@ impl AddressPool {
     }
 }
 
-/// An IPv4 CIDR larger than /31 excludes its first and last address.
+/// Parses a single address, a CIDR or `FIRST-LAST`, and returns the first and the last address. For
+/// an IPv4 CIDR larger than /31, the network and broadcast addresses are excluded.
 fn parse_address_range(text: &str) -> Option<(IpAddr, IpAddr)> {
     let (first, last): (IpAddr, IpAddr) = match text.parse::<IpNet>() {
         Ok(net) => (net.hosts().next()?, net.hosts().next_back()?),

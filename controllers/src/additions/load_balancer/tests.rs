@@ -1,4 +1,4 @@
-//! Tables for the plan of load balancers.
+//! Table tests for the planning of load balancer addresses.
 
 use serde_json::{Value, from_value};
 use skiff_api::load_balancer::{CONDITION, RESERVED};
@@ -10,7 +10,7 @@ fn parse_settings(key: &str, value: &str) -> Result<LoadBalancerSettings, String
         .map_err(|error| error.to_string())
 }
 
-/// A load balancer on port 80, with `extra` in its spec.
+/// Returns a Service of type LoadBalancer on port 80. The fields of `extra` are added to its spec.
 fn load_balancer_service(extra: Value) -> Value {
     let mut spec = json!({"type": "LoadBalancer", "ipFamilies": ["IPv4"], "ports": [{"port": 80}]});
     spec.as_object_mut().unwrap().extend(extra.as_object().unwrap().clone());
@@ -26,7 +26,8 @@ fn service_with_address(ip: &str) -> Value {
     service
 }
 
-/// Asserts a part of each Service's addresses and message, on one node without endpoints.
+/// Plans the addresses of the Services in `cases`, in a cluster with one node and no endpoints.
+/// Asserts that each Service's addresses and message contain the expected text.
 #[track_caller]
 fn assert_planned_addresses(settings: &LoadBalancerSettings, cases: &[(Value, &str)]) {
     let reserved = "192.0.2.1:80/TCP,192.0.2.1:81/TCP,192.0.2.1:22/TCP unavailable";

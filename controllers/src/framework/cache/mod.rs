@@ -1,14 +1,21 @@
-//! Cache: the newest known state of one kind, fed by one watch and shared by
-//! all controllers.
+//! The controllers' cache, which contains the newest known state of all objects of one kind.
 //!
-//! Subscribers get the object before and after each change, in order, once the
-//! cache shows the change; most of them queue a key (`triggers`). When the watch
-//! has to list again, they get the difference between the two lists, so they
-//! never miss a deletion.
+//! Controllers read objects far more often than objects change, so a request to the API server for
+//! each read would be wasteful. Instead, one watch keeps a copy of the objects in memory, and all
+//! controllers read that copy. The client's `Reflector` lists and watches the objects, and
+//! reconnects after errors. This cache adds two features:
 //!
-//! The client's `Reflector` lists, watches and reconnects. This projection adds indexes,
-//! and the object before a change: a pod with a new owner concerns the old owner too.
-//! `untyped` does that work; this file converts the objects to and from their type.
+//! - An *index* finds related objects quickly, such as the pods on one node. Each object is filed
+//!   under some strings, its *index terms*.
+//! - *Subscribers* are called for each change, in order, after the cache shows the change. Most
+//!   subscribers are `triggers`, which queue a key. A subscriber receives the object before and
+//!   after the change, because a pod that gets a new owner affects its old owner too.
+//!
+//! When the watch has to list the objects again, the subscribers receive the differences between
+//! the cache and the new list. They therefore never miss a deletion.
+//!
+//! The module `untyped` implements these features once for all kinds. This file only converts the
+//! objects to and from their Rust type.
 
 mod untyped;
 
@@ -29,15 +36,19 @@ pub(crate) use self::untyped::UntypedCache;
 use self::untyped::{AnyObject, Subscriber};
 use crate::framework::meta::Key;
 
-/// Delays between attempts to reconnect: the server is in the same process or one hop away.
+/// The back-off between attempts to reconnect a watch. The delays are short, because the API server
+/// is in the same process or only one network hop away.
 pub(crate) const RECONNECT_DELAYS: Delays =
     Delays::new(Duration::from_millis(50), Duration::from_secs(5));
 
+/// The stream of events and errors that a watch produces.
 type EventStream<K> = BoxStream<'static, watcher::Result<Event<K>>>;
 
-/// The objects of one kind. Clones share them.
+/// A local copy of the objects of one kind. A clone refers to the same objects.
 pub(crate) struct Cache<K> {
+    /// The implementation of the cache, which does not depend on the type of the objects.
     pub(crate) untyped: Arc<UntypedCache>,
+    /// The function that removes unused fields from an object before the object is stored.
     strip: fn(&mut K),
 }
 
@@ -47,12 +58,13 @@ impl<K> Clone for Cache<K> {
     }
 }
 
-/// The parts of objects that a cache keeps, and the terms that find them.
+/// The options of a cache: which fields of an object it removes, and how it indexes the object.
 pub(crate) struct CacheOptions<K> {
-    /// Drops fields that no controller reads, to save memory. `managedFields` are
-    /// always dropped.
+    /// The function that removes the fields that no controller reads, to save memory. The cache
+    /// always removes `managedFields` as well.
     pub(crate) strip: fn(&mut K),
-    /// Terms under which `indexed` finds the object.
+    /// The function that returns an object's index terms. `Cache::by_index_term` finds the object
+    /// under each of these terms.
     pub(crate) index: fn(&K) -> Vec<String>,
 }
 
@@ -63,7 +75,7 @@ impl<K> Default for CacheOptions<K> {
 }
 
 impl<K: Resource + Clone + Send + Sync + 'static> Cache<K> {
-    /// An empty cache. It fills when `run` is polled.
+    /// Creates an empty cache. The cache is filled while the future from [`Self::run`] is running.
     pub(crate) fn new(options: CacheOptions<K>) -> Self {
         let CacheOptions { strip, index } = options;
         let untyped = UntypedCache::new(Box::new(move |object| {
@@ -73,8 +85,10 @@ impl<K: Resource + Clone + Send + Sync + 'static> Cache<K> {
         Self { untyped, strip }
     }
 
-    /// Calls `subscriber` with the old and the new object of every change. It
-    /// must not block. Subscribe before `run`, or the first list is missed.
+    /// Registers `subscriber`, which is called with the old and the new object for every change.
+    /// The subscriber must not block.
+    ///
+    /// Subscribe before calling [`Self::run`], or the subscriber misses the first list.
     pub(crate) fn subscribe(
         &self,
         subscriber: impl Fn(Option<&Arc<K>>, Option<&Arc<K>>) + Send + Sync + 'static,
@@ -82,6 +96,8 @@ impl<K: Resource + Clone + Send + Sync + 'static> Cache<K> {
         self.subscribe_boxed(Box::new(subscriber));
     }
 
+    /// Does the work of [`Self::subscribe`]. The subscriber is boxed, so that this method is
+    /// compiled once for each kind and not once for each subscriber.
     fn subscribe_boxed(&self, subscriber: Subscriber<K>) {
         self.untyped.subscribe(Box::new(move |old, new| {
             let old = old.cloned().map(downcast_object::<K>);
@@ -90,45 +106,50 @@ impl<K: Resource + Clone + Send + Sync + 'static> Cache<K> {
         }));
     }
 
+    /// Returns the object with this key, or `None` if the cache does not contain such an object.
     pub(crate) fn get(&self, key: &Key) -> Option<Arc<K>> {
         self.untyped.get(key).map(downcast_object)
     }
 
-    /// Every object, in the order of their keys.
+    /// Returns all cached objects, in the order of their keys.
     pub(crate) fn all(&self) -> Vec<Arc<K>> {
         downcast_objects(self.untyped.all())
     }
 
+    /// Returns the cached objects in `namespace`, in the order of their names.
     pub(crate) fn in_namespace(&self, namespace: &str) -> Vec<Arc<K>> {
         downcast_objects(self.untyped.in_namespace(namespace))
     }
 
-    /// The objects indexed under `term`.
+    /// Returns the objects that have the index term `term`.
     pub(crate) fn by_index_term(&self, term: &str) -> Vec<Arc<K>> {
         self.by_index_terms(&[term])
     }
 
-    /// The objects under each term at one moment, so that none moves between them unseen.
+    /// Returns the objects that have any of the index terms. All terms are looked up under one
+    /// lock, so that the result cannot miss an object that moves from one term to another.
     pub(crate) fn by_index_terms(&self, terms: &[&str]) -> Vec<Arc<K>> {
         downcast_objects(self.untyped.by_index_terms(terms))
     }
 
-    /// The newest revision seen. Every change up to it is in the cache.
+    /// Returns the newest revision that the cache has seen. The cache shows every change up to this
+    /// revision.
     pub(crate) fn revision(&self) -> u64 {
         self.untyped.revision()
     }
 
-    /// Whether the first list is in.
+    /// Returns whether the cache has received its first complete list.
     pub(crate) fn is_synced(&self) -> bool {
         self.untyped.is_synced()
     }
 
-    /// Waits until the first list is in.
+    /// Waits until the cache has received its first complete list.
     pub(crate) async fn synced(&self) {
         self.untyped.synced().await;
     }
 
-    /// Feeds the cache with the objects of all namespaces until cancelled.
+    /// Returns a future that watches the objects in all namespaces and keeps the cache up to date,
+    /// until `cancel` is cancelled.
     pub(crate) fn run(
         &self,
         client: &Client,
@@ -142,8 +163,9 @@ impl<K: Resource + Clone + Send + Sync + 'static> Cache<K> {
         self.clone().feed_from_watch(&K::plural(&()), events, cancel.clone())
     }
 
-    /// Feeds the cache from a watch until cancelled. Lost connections are made
-    /// again with back-off; meanwhile the cache keeps what it knows.
+    /// Returns a future that applies the `events` of a watch to the cache, until `cancel` is
+    /// cancelled. If the connection is lost, the watch reconnects with a back-off, and the cache
+    /// keeps its objects in the meantime.
     pub(crate) fn feed_from_watch(
         self,
         kind: &str,
@@ -162,6 +184,8 @@ impl<K: Resource + Clone + Send + Sync + 'static> Cache<K> {
     }
 }
 
+/// Runs a reflector that applies `events` to `cache`. This function is not generic, so it is
+/// compiled only once.
 fn feed_untyped_cache(
     cache: Arc<UntypedCache>,
     kind: &str,
@@ -174,6 +198,8 @@ fn feed_untyped_cache(
     Box::pin(async move { cache.apply_changes_from(&kind, reflector, cancel).await })
 }
 
+/// Removes the unused fields from an object and hides its type, so that the untyped cache can store
+/// the object.
 fn strip_and_erase_type<K: Resource + Send + Sync + 'static>(
     mut object: K,
     strip: fn(&mut K),
@@ -183,6 +209,7 @@ fn strip_and_erase_type<K: Resource + Send + Sync + 'static>(
     Arc::new(object)
 }
 
+/// Converts an object from the untyped cache back to its Rust type. Panics if the type is not `K`.
 fn downcast_object<K: Any + Send + Sync>(object: AnyObject) -> Arc<K> {
     let object: Arc<dyn Any + Send + Sync> = object;
     object.downcast().expect("a cache holds one kind")
@@ -203,7 +230,7 @@ mod tests {
     use super::*;
     use crate::framework::meta;
 
-    /// Changes without a watch, for the tests of all controllers.
+    /// The tests of all controllers use these methods to change a cache without a watch.
     impl<K: Resource + Send + Sync + 'static> Cache<K> {
         pub(crate) fn apply(&self, object: K) {
             self.untyped.apply(&strip_and_erase_type(object, self.strip));

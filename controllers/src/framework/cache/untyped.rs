@@ -1,5 +1,9 @@
-//! Objects, index and subscribers of a cache. Only metadata is read here, so that one
-//! compiled copy serves all kinds.
+//! The implementation of the controllers' cache: its objects, its index and its subscribers.
+//!
+//! Rust compiles generic code again for each type, and the controllers cache dozens of kinds. The
+//! code in this file reads only the metadata of an object, so it stores the objects as trait
+//! objects. All kinds then share one compiled copy. `Cache` in the parent module restores the type
+//! of each object.
 
 use std::any::Any;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -15,7 +19,7 @@ use tracing::debug;
 
 use crate::framework::meta::{self, Key};
 
-/// An object of any kind.
+/// An object of any kind that a cache can store. The cache itself reads only the object's metadata.
 pub(crate) trait CachedObject: Any + Send + Sync {
     fn metadata(&self) -> &ObjectMeta;
 }

@@ -1,19 +1,21 @@
-//! Attach/detach controller: gives each CSI volume a VolumeAttachment on the nodes of its pods.
+//! Attach/detach controller, which creates a VolumeAttachment for each CSI volume on each node
+//! where a pod needs the volume.
 //!
-//! Reads pods, claims, volumes, CSIDrivers and Nodes. Writes VolumeAttachments, on which the
-//! driver's attacher acts, and `Node.status.volumesAttached`. A pass is about one volume of a
-//! driver.
+//! The controller reads pods, claims, volumes, CSIDrivers and Nodes. It writes
+//! `Node.status.volumesAttached` and VolumeAttachments, on which the driver's attacher then acts.
+//! Each pass handles one volume of a CSI driver.
 //!
-//! Three rules keep an exclusive volume on one node:
+//! Three rules ensure that an exclusive volume is used on only one node:
 //!
-//! - Writes are planned from the server's attachments, never from cached ones. An attachment
-//!   counts until it is gone, which the attacher's finalizer delays until it is detached. The
-//!   store refuses the writes of a former leader, and a creation that may still be stored is
-//!   repeated before anything else.
-//! - A node mounts only what `volumesAttached` lists, and that needs a list of attachments with
-//!   no other one.
-//! - A node adds to `volumesInUse` before it reads `volumesAttached`. An entry is withdrawn only
-//!   from an unchanged Node that does not use the volume, so one of both sees the other.
+//! - Writes are planned from the attachments that the API server lists, never from cached ones. An
+//!   attachment counts until it is gone, and the attacher's finalizer keeps it until the volume is
+//!   detached. The store rejects the writes of a former leader. If a create request may still take
+//!   effect, it is repeated before anything else.
+//! - A node mounts only the volumes in its `volumesAttached`. A volume is added there only if the
+//!   API server's list shows no attachment on another node.
+//! - A node adds a volume to `volumesInUse` before it reads `volumesAttached`. The controller
+//!   removes an entry from `volumesAttached` only if the Node is unchanged and does not use the
+//!   volume. So either the node or the controller sees the other's write.
 
 mod plan;
 
@@ -48,23 +50,25 @@ use crate::framework::queue::Queue;
 use crate::framework::runner::{Controller, Next};
 use crate::framework::{meta, pods};
 
-/// The controller's name in events.
+/// The name under which this controller appears as the source of Events.
 const COMPONENT: &str = "attachdetach-controller";
-/// Time for which a lost node keeps a volume that no pod there needs, as upstream. It starts
-/// again when the leading master restarts or changes.
+/// The time after which a volume is detached by force from a lost node, if no pod there needs it.
+/// Kubernetes uses the same value. The countdown starts again when the leading master restarts or
+/// changes.
 const FORCE_DETACH_TIMEOUT: Duration = Duration::from_secs(6 * 60);
-/// Time after which a warning is repeated, since Events expire.
+/// The interval at which a warning Event is repeated, because Events expire.
 const WARNING_REPEAT_INTERVAL: Duration = Duration::from_secs(5 * 60);
 
 pub(crate) struct AttachDetachController {
     context: Context,
-    /// By volume and lost node.
+    /// The countdowns to a forced detach, by volume name and then by the name of the lost node.
     countdowns: Mutex<HashMap<String, HashMap<String, Countdowns<()>>>>,
-    /// The times of recent warnings, by the pod's uid and message.
+    /// The time at which each recent warning was recorded, by the pod's uid and the message.
     warned: Mutex<HashMap<(String, String), Instant>>,
-    /// Attachments whose creation has an unknown outcome, by volume.
+    /// The attachments whose create request has an unknown result, by volume name.
     unconfirmed_attachments: Mutex<HashMap<String, VolumeAttachment>>,
-    /// Held during a change of a Node: the volumes of one pod would conflict.
+    /// A lock that is held while a Node is updated. Without it, the updates for the several volumes
+    /// of one pod would conflict with each other.
     node_update_lock: tokio::sync::Mutex<()>,
 }
 
@@ -74,7 +78,8 @@ impl Controller for AttachDetachController {
 
     async fn pass(&self, name: &String) -> Result<Next, Error> {
         self.repeat_unconfirmed_create(name).await?;
-        // After a restore, the objects do not show yet where the volume is in use.
+        // After a restore, the API objects do not yet show where the volume is in use. Wait until
+        // the volume is released.
         if self
             .context
             .caches
@@ -92,7 +97,7 @@ impl Controller for AttachDetachController {
             let listed = listed.doing(|| "list volume attachments".into())?;
             volume = observe::observe_volume(&self.context.caches, name, Some(listed));
         }
-        // A failure on one node must not hold up the others.
+        // If a step fails on one node, the steps for the other nodes must still be applied.
         let mut outcome = Ok(());
         for step in plan_attach_steps(&volume, &overdue) {
             outcome = self.apply_step(&volume, step).await.and(outcome);
@@ -104,7 +109,7 @@ impl Controller for AttachDetachController {
 }
 
 impl AttachDetachController {
-    /// The controller and the queue that the caches feed.
+    /// Creates the controller and its work queue, and subscribes the queue to the caches.
     pub(crate) fn new(context: &Context) -> (Arc<Self>, Queue<String>) {
         let queue = Queue::new();
         observe::set_triggers(&queue, &context.caches);
@@ -122,7 +127,8 @@ impl AttachDetachController {
         self.context.api()
     }
 
-    /// Returns the lost nodes whose time is over, and the time until the others' next step.
+    /// Advances the countdowns to a forced detach for the volume's lost nodes. Returns the nodes
+    /// whose timeout has expired, and the time until the next step of the other countdowns.
     fn advance_detach_countdowns(&self, volume: &CsiVolume) -> (Vec<String>, Option<Duration>) {
         let mut countdowns = self.countdowns.lock();
         let mut before = countdowns.remove(&volume.name).unwrap_or_default();
@@ -195,8 +201,9 @@ impl AttachDetachController {
         created.map(drop).doing(|| format!("attach {} to node {node}", volume.name))
     }
 
-    /// Repeats a creation that timed out, even if its pod is gone. The store keeps the order of
-    /// writes, so afterwards the first attempt cannot appear beside another node's attachment.
+    /// Repeats a create request for an attachment whose result is unknown, even if the pod is gone.
+    /// The store keeps the order of writes. After this request, the first attempt can therefore no
+    /// longer appear next to another node's attachment.
     async fn repeat_unconfirmed_create(&self, volume: &str) -> Result<(), Error> {
         let Some(attachment) = self.unconfirmed_attachments.lock().get(volume).cloned() else {
             return Ok(());
@@ -209,7 +216,8 @@ impl AttachDetachController {
         Ok(())
     }
 
-    /// Applies a step to the server's Node. Returns whether that changed it.
+    /// Reads the Node from the API server, and adds the volume to its `volumesAttached` or removes
+    /// it, as `step` requires. Returns true if the Node was changed.
     async fn update_volumes_attached(
         &self,
         volume: &CsiVolume,
@@ -240,7 +248,8 @@ impl AttachDetachController {
         self.context.patch(&node, patch, true).await.map(|_| true)
     }
 
-    /// Tells a waiting pod its obstacle. Returns the time after which there may be more to tell.
+    /// Records a warning Event for a pod whose volume cannot be attached, unless the same warning
+    /// was recorded recently. Returns the time after which another warning may be due.
     fn warn_waiting_pod(&self, volume: &CsiVolume, user: &VolumeUser) -> Option<Duration> {
         let now = meta::now();
         let Some(message) = obstacle::attach_warning(volume, user, now) else {

@@ -1,4 +1,5 @@
-//! Finds the objects of a volume in the caches, and the volumes that a change concerns.
+//! Collects the objects that belong to a CSI volume from the caches, and finds the volumes that a
+//! changed object affects.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -19,7 +20,9 @@ use crate::framework::pods;
 use crate::framework::queue::Queue;
 use crate::volume::{bound_claim_uid, volume_name};
 
-/// The volume of a unique name. `listed` are all attachments, in place of the cached ones.
+/// Collects the pods, attachments and nodes of the CSI volume with the unique name `name`. If
+/// `listed` is given, it contains all attachments from the API server, and is used instead of the
+/// cache.
 pub(super) fn observe_volume(
     caches: &Caches,
     name: &str,
@@ -62,7 +65,7 @@ pub(super) fn observe_volume(
     volume
 }
 
-/// The pods that need a PersistentVolume, if it is bound.
+/// Returns the pods that need a PersistentVolume, or `None` if the volume is not bound to a claim.
 fn pods_using_volume(caches: &Caches, volume: &PersistentVolume) -> Option<Vec<VolumeUser>> {
     let key = claim_key(volume)?;
     let source = meta::name(&volume.metadata);
@@ -72,7 +75,8 @@ fn pods_using_volume(caches: &Caches, volume: &PersistentVolume) -> Option<Vec<V
     })?;
     let mut claim_pods = caches.pods.by_index_term(&pods::claim_user_term(&key));
     claim_pods.retain(|pod| {
-        // An ephemeral volume never uses another owner's claim of its name.
+        // An ephemeral volume never uses a claim that has its name but another owner. So the pod
+        // must own the claim, or refer to it with `claimName`.
         let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
         let mut named = volumes.filter_map(|volume| volume.persistent_volume_claim.as_ref());
         let is_owner = meta::is_controlled_by(&claim.metadata, meta::uid(&pod.metadata));
@@ -102,7 +106,8 @@ fn has_running_container(pod: &Pod) -> bool {
         .any(|container| container.state.as_ref().is_some_and(|state| state.running.is_some()))
 }
 
-/// Queues the unique names of the volumes that changes concern.
+/// Subscribes `queue` to the caches, so that each change queues the unique names of the CSI volumes
+/// that it affects.
 pub(super) fn set_triggers(queue: &Queue<String>, caches: &Caches) {
     queue.watches(&caches.volumes, |old, new| {
         Vec::from_iter(old.into_iter().chain(new).filter_map(|volume| csi_unique_name(volume)))
@@ -170,7 +175,8 @@ fn csi_names_of_attachment(
     attachment_volume_names(attachment).into_iter().filter_map(resolve).collect()
 }
 
-/// The CSI volumes in both lists of a node's status.
+/// Returns the CSI volumes in a node's `volumesInUse` and `volumesAttached`, each with a tag that
+/// identifies the list.
 fn volumes_in_node_status(node: Option<&Arc<Node>>) -> BTreeSet<(&'static str, String)> {
     let Some(node) = node else { return BTreeSet::new() };
     let used = volumes_in_use(node).iter().map(|name| ("in use", name.clone()));

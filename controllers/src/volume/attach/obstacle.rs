@@ -1,5 +1,5 @@
-//! Explains why a pod's volume is not attached. Pure. The messages begin like upstream's, and
-//! end with the way out.
+//! Builds the warnings that explain why a pod's volume is not attached. This file does no I/O. Each
+//! message begins like the corresponding message of Kubernetes, and ends with a suggested fix.
 
 use std::time::Duration;
 
@@ -11,12 +11,14 @@ use super::plan::{CsiVolume, DetachReason, VolumeUser, is_attached};
 use crate::framework::{meta, pods};
 use crate::podgc::OUT_OF_SERVICE;
 
-/// Time in which a running attacher puts its finalizer on a new attachment.
+/// The time within which a running attacher is expected to put its finalizer on a new attachment.
 const ATTACHER_RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Time that a driver may take to attach before that is reported, as upstream.
+/// The time that a driver may take to attach a volume before a warning is recorded. Kubernetes uses
+/// the same value.
 const SLOW_ATTACH_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// The warning for a pod, unless its volume is attached or making progress.
+/// Returns the warning for a pod that waits for its volume, or `None` if the volume is attached or
+/// the attachment is making progress.
 pub(super) fn attach_warning(
     volume: &CsiVolume,
     user: &VolumeUser,
@@ -58,7 +60,8 @@ pub(super) fn attach_warning(
     Some(attach_failure_message(user, &cause))
 }
 
-/// The time until an unanswered attachment may draw a warning.
+/// Returns the time until an attachment that is still not attached may cause the next warning.
+/// Returns `None` if no further timeout is pending.
 pub(super) fn time_until_next_warning(
     attachment: &VolumeAttachment,
     now: Timestamp,
@@ -77,7 +80,8 @@ pub(super) fn attach_failure_message(user: &VolumeUser, cause: &str) -> String {
     messages::volume_failed("AttachVolume.Attach", &user.source, cause)
 }
 
-/// Names the pods of the user's namespace, and only counts those of others.
+/// Describes the pods that use the volume on the other node. Pods in the same namespace as `user`
+/// are listed by name. Pods in other namespaces are only counted.
 fn describe_other_users(volume: &CsiVolume, user: &VolumeUser, rival: &VolumeAttachment) -> String {
     let others = volume.users_on(&rival.spec.node_name);
     let same_namespace =
@@ -90,7 +94,7 @@ fn describe_other_users(volume: &CsiVolume, user: &VolumeUser, rival: &VolumeAtt
     }
 }
 
-/// The way to get the volume away from the rival's node.
+/// Returns advice on how to free the volume from the node of the conflicting attachment `rival`.
 fn advice_to_free_volume(volume: &CsiVolume, rival: &VolumeAttachment) -> String {
     let node = &rival.spec.node_name;
     if meta::is_deleting(&rival.metadata) {

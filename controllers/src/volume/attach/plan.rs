@@ -1,4 +1,4 @@
-//! Plans the attachments of one CSI volume. Pure.
+//! Plans the attachments of one CSI volume. This file does no I/O.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,45 +12,51 @@ use crate::framework::indexes::attached_volumes;
 use crate::framework::{meta, pods};
 use crate::podgc::OUT_OF_SERVICE;
 
-/// A volume of a driver. Several PersistentVolumes may stand for it.
+/// The observed state of one volume of a CSI driver. Several PersistentVolumes may refer to the
+/// same CSI volume.
 #[derive(Default)]
 pub(super) struct CsiVolume {
-    /// Its unique name.
+    /// The volume's unique name, which consists of the driver's name and the volume handle.
     pub(super) name: String,
-    /// Whether only one node may have it.
+    /// True if the volume may be attached to only one node at a time.
     pub(super) is_exclusive: bool,
-    /// The pods that need it. Those in front get it first.
+    /// The pods that need the volume. Pods earlier in the list get the volume first.
     pub(super) users: Vec<VolumeUser>,
     pub(super) attachments: Vec<Arc<VolumeAttachment>>,
-    /// The existing nodes that have a user or an attachment, or list it as attached.
+    /// The existing nodes that have a pod or an attachment of this volume, or that list the volume
+    /// as attached.
     pub(super) nodes: BTreeMap<String, Arc<Node>>,
 }
 
-/// A pod, and the PersistentVolume through which it uses the volume.
+/// A pod that needs a CSI volume, and the name of the PersistentVolume through which the pod uses
+/// it.
 pub(super) struct VolumeUser {
     pub(super) pod: Arc<Pod>,
     pub(super) source: String,
 }
 
-/// One write. Each names a node.
+/// One action of the attach/detach controller. Each variant contains the name of the node to which
+/// it applies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum AttachStep<'a> {
-    /// Creates the attachment.
+    /// Creates the VolumeAttachment for the node.
     Attach(&'a str),
-    /// Adds the volume to `volumesAttached`, which lets the node mount it.
+    /// Adds the volume to the node's `volumesAttached`, which allows the node to mount it.
     Report(&'a str),
-    /// Removes it there.
+    /// Removes the volume from the node's `volumesAttached`.
     Withdraw(&'a str),
-    /// Withdraws it and deletes the attachment, if the evidence still holds.
+    /// Removes the volume from the node's `volumesAttached` and deletes the attachment, if the
+    /// reason for the detach is still true.
     Detach(&'a str, DetachReason),
 }
 
-/// The reason why a node can do without its attachment.
+/// The reason why a volume can safely be detached from a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum DetachReason {
     /// The node does not use the volume, or is out of service.
     Released,
-    /// The node is not ready or missing, and its time is over.
+    /// The node is not ready or does not exist. A detach for this reason must also wait for a
+    /// timeout.
     Lost,
     /// The node was never allowed to mount the volume.
     Unreported,
@@ -80,7 +86,9 @@ impl CsiVolume {
         csi::attachment_name(driver, handle, node)
     }
 
-    /// The controller's attachment. One with another name blocks other nodes, and is left alone.
+    /// Returns the attachment that this controller created for `node`. An attachment with another
+    /// name is not returned. Such an attachment blocks other nodes, but the controller never
+    /// changes it.
     pub(super) fn managed_attachment_on(&self, node: &str) -> Option<&VolumeAttachment> {
         let name = self.attachment_name(node);
         self.attachments
@@ -89,7 +97,8 @@ impl CsiVolume {
             .map(Arc::as_ref)
     }
 
-    /// An attachment that keeps the volume from `node`, also while it is being deleted.
+    /// Returns an attachment on another node that keeps this exclusive volume from being attached
+    /// to `node`. A terminating attachment still counts.
     pub(super) fn conflicting_attachment(&self, node: &str) -> Option<&VolumeAttachment> {
         let mut attachments = self.attachments.iter().map(Arc::as_ref);
         attachments.find(|attachment| self.is_exclusive && attachment.spec.node_name != node)
@@ -103,7 +112,8 @@ impl CsiVolume {
         reason.is_true_for(&self.name, self.nodes.get(node).map(Arc::as_ref))
     }
 
-    /// The nodes with an attachment of the controller that is not being deleted.
+    /// Returns the nodes that have an attachment that this controller created and that is not
+    /// terminating.
     fn nodes_with_attachment(&self) -> Vec<&str> {
         let is_active = |attachment: &&Arc<VolumeAttachment>| {
             meta::name(&attachment.metadata) == self.attachment_name(&attachment.spec.node_name)
@@ -116,7 +126,8 @@ impl CsiVolume {
             .collect()
     }
 
-    /// The nodes that have the volume without a pod, and cannot report its release.
+    /// Returns the nodes that have an attachment but no pod that needs the volume, and that are not
+    /// ready or do not exist. Such a node cannot report that it has released the volume.
     pub(super) fn lost_nodes(&self) -> Vec<&str> {
         let mut nodes = self.nodes_with_attachment();
         nodes.retain(|node| {
@@ -126,7 +137,8 @@ impl CsiVolume {
     }
 }
 
-/// Plans a pass. `overdue` are the lost nodes whose time is over.
+/// Plans the steps of one pass for a CSI volume. `overdue` contains the lost nodes whose timeout
+/// for a forced detach has expired.
 pub(super) fn plan_attach_steps<'a>(
     volume: &'a CsiVolume,
     overdue: &[String],
@@ -135,7 +147,8 @@ pub(super) fn plan_attach_steps<'a>(
     let is_wanted = |node: &str| !volume.users_on(node).is_empty();
     let is_unreported = |node: &str| volume.is_reason_true_on(DetachReason::Unreported, node);
 
-    // Detach. Of two attachments of an exclusive volume, the first in this order stays.
+    // First plan the detaches. If an exclusive volume has two attachments, the first in this sort
+    // order is kept.
     let mut attached_nodes = volume.nodes_with_attachment();
     attached_nodes.sort_by_key(|node| (is_unreported(node), !is_wanted(node), *node));
     for (place, node) in attached_nodes.into_iter().enumerate() {
@@ -150,7 +163,8 @@ pub(super) fn plan_attach_steps<'a>(
         );
     }
 
-    // Tell the nodes.
+    // Then update each node's `volumesAttached`, so that the node knows whether it may mount the
+    // volume.
     for node in volume.nodes.keys() {
         match (volume.managed_attachment_on(node).is_some_and(is_attached), is_unreported(node)) {
             (true, true) if is_wanted(node) && volume.conflicting_attachment(node).is_none() => {
@@ -161,7 +175,7 @@ pub(super) fn plan_attach_steps<'a>(
         }
     }
 
-    // Attach.
+    // Finally, attach the volume to the nodes whose pods need it.
     for node in volume.users.iter().map(|user| pods::node_name(&user.pod)) {
         if volume.nodes.get(node).is_some_and(|node| !is_hollow(node))
             && volume.managed_attachment_on(node).is_none()
@@ -177,8 +191,8 @@ pub(super) fn plan_attach_steps<'a>(
     steps
 }
 
-/// Whether only one node may have the volume. Beside `ReadWriteOnce`, `ReadOnlyMany` counts only
-/// if the volume is attached read-only.
+/// Returns true if the volume may be attached to only one node. If the volume has both
+/// `ReadWriteOnce` and `ReadOnlyMany`, it may be shared only if it is attached read-only.
 pub(super) fn is_exclusive(volume: &PersistentVolume) -> bool {
     let modes = || volume.spec.iter().flat_map(|spec| spec.access_modes.iter().flatten());
     let is_read_only = csi::source(volume).is_some_and(|source| source.read_only == Some(true))

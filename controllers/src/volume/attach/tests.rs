@@ -1,4 +1,5 @@
-//! Plans and warnings for a volume on the nodes `a` and `b`, and caches that lag.
+//! Tests of the attach/detach controller: the plans and warnings for a volume on the nodes `a` and
+//! `b`, and the behaviour with stale caches.
 
 use serde_json::Value;
 
@@ -39,7 +40,8 @@ fn node_json(name: &str, facts: &str) -> Value {
     })
 }
 
-/// Fills the caches with a bound volume, and with the facts about each node.
+/// Returns a context whose caches contain a bound volume. `facts` contains keywords that describe
+/// the state of the nodes `a` and `b`.
 fn context_with_volume(client: kube::Client, modes: &str, facts: [&str; 2]) -> Context {
     let context = context(client);
     let caches = &context.caches;

@@ -1,10 +1,12 @@
-//! Volume holds: releases a restored volume once no pod that the restore removed can use it.
+//! The controller `volume-holds`, which releases a restored volume when no pod that the restore
+//! removed can still use it.
 //!
-//! The master marks the volumes with [`HELD_BY`] before it serves, and agents start no pod on
-//! them. No object tells of the removed pods, so this controller asks the nodes, by routes that
-//! older agents and kubelets have too. It rests while no volume is marked.
+//! After a restore, the master marks the volumes with the annotation [`HELD_BY`] before it serves
+//! requests. Agents start no pod on a marked volume. The API has no record of the removed pods, so
+//! this controller asks the nodes. It uses routes that older agents and kubelets also have. While
+//! no volume is marked, the controller is idle.
 //!
-//! Time releases nothing: a node that is cut off from its new master goes on running its pods.
+//! There is no timeout, because a node that cannot reach its new master keeps running its pods.
 
 mod plan;
 
@@ -35,20 +37,22 @@ use crate::framework::pods;
 use crate::framework::queue::Queue;
 use crate::framework::runner::{Controller, Next};
 
-/// Time for nodes that joined after the backup to register again: a heartbeat and its time-out.
+/// The time that nodes which joined after the backup get to register again. It covers one heartbeat
+/// and its timeout.
 const NODE_REGISTRATION_WAIT: Duration = Duration::from_secs(15);
-/// Time for a node to answer.
+/// The time that a node gets to respond to a request.
 const NODE_RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Pause between two questions to a node that holds a volume.
+/// The interval between two requests to a node that may still use a restored volume.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
-/// The same if the node is silent and not ready.
+/// The interval between two requests to a node that does not respond and is not ready.
 const UNREACHABLE_POLL_INTERVAL: Duration = Duration::from_secs(20);
 
-/// The controller. One pass is about all volumes.
+/// The controller that releases restored volumes. Each pass handles all volumes.
 pub(crate) struct VolumeHoldController {
     context: Context,
     start: Instant,
-    /// The UIDs of the nodes that have answered, and run no removed pod with claims.
+    /// The uids of the nodes that have responded and run no removed pod with claims. They are not
+    /// asked again.
     cleared: Mutex<HashSet<String>>,
 }
 
@@ -81,7 +85,8 @@ impl Controller for VolumeHoldController {
             outcome = self.write_holders(volume, holders).await.and(outcome);
         }
         if !claims.is_empty() {
-            // An unbound claim can get any volume.
+            // An unbound claim can be bound to any volume, so plan with a volume that has no name
+            // and stands for all volumes.
             let holders = plan_holders(&PersistentVolume::default(), &responses).0;
             for claim in &claims {
                 outcome = self.move_hold_to_volume(claim, !holders.is_empty()).await.and(outcome);
@@ -103,11 +108,12 @@ impl Controller for VolumeHoldController {
 }
 
 impl VolumeHoldController {
-    /// The controller and the queue that the caches feed.
+    /// Creates the controller and its work queue, and subscribes the queue to the caches.
     pub(crate) fn new(context: &Context) -> (Arc<Self>, Queue<()>) {
         let queue = Queue::new();
         queue.watches(&context.caches.volumes, |old, new| {
-            // Only a new mark: this controller's own writes must not shorten its pauses.
+            // Only a newly marked volume queues a pass. Otherwise this controller's own writes
+            // would shorten its polling interval.
             let was_held = old.is_some_and(|old| Holders::of(old).is_some());
             (!was_held && Holders::of(new?).is_some()).then_some(())
         });
@@ -123,7 +129,8 @@ impl VolumeHoldController {
         (Arc::new(Self { context: context.clone(), start, cleared }), queue)
     }
 
-    /// The pods that run on the node although the API has none there; `None` if it is silent.
+    /// Asks the node for the pods that still run there although the API no longer has them. Returns
+    /// `None` if the node does not respond.
     async fn fetch_removed_pods(&self, node: &Node) -> Option<Vec<RemovedPod>> {
         if !is_real_machine(node) || self.cleared.lock().contains(meta::uid(&node.metadata)) {
             return Some(Vec::new());
@@ -153,7 +160,8 @@ impl VolumeHoldController {
         Some(removed)
     }
 
-    /// The removed pods that have ended, but whose CSI volumes may have unwritten data.
+    /// Returns the removed pods that have terminated, but whose CSI volumes are still mounted on
+    /// the node and may have unwritten data.
     fn removed_pods_still_mounted(&self, node: &Node, api_pods: &[Arc<Pod>]) -> Vec<RemovedPod> {
         let needed = Vec::from_iter(api_pods.iter().flat_map(|pod| pods::claim_keys(pod)));
         let mounted = volumes_in_use(node)
@@ -180,7 +188,8 @@ impl VolumeHoldController {
         items.iter().map(|pod| skiff_codec::decode(pod).ok()).collect()
     }
 
-    /// See [`Removed::volumes`].
+    /// Returns the name of the volume that each of the pod's claims is bound to.
+    /// [`RemovedPod::volumes`] explains the `None` values.
     fn bound_volume_names(&self, pod: &Pod) -> Option<Vec<Option<String>>> {
         let spec = pod.spec.as_ref().filter(|spec| !spec.containers.is_empty())?;
         let namespace = meta::namespace(&pod.metadata);
@@ -199,8 +208,9 @@ impl VolumeHoldController {
         )
     }
 
-    /// Moves the mark of a claim that was unbound in the backup to the volume that it gets. That
-    /// can have the same files as the one that it got after the backup.
+    /// Removes the annotation `HELD_BY` from a claim that was unbound in the backup. If `is_held`
+    /// is true, the annotation is first moved to the volume that the claim gets. That volume can
+    /// have the same files as the volume that the claim got after the backup.
     async fn move_hold_to_volume(
         &self,
         claim: &PersistentVolumeClaim,

@@ -1,4 +1,5 @@
-//! Plans the nodes for which a restored volume waits. Pure.
+//! Decides for which nodes a restored volume must wait, because pods on these nodes may still use
+//! it. This file does no I/O.
 
 use std::sync::Arc;
 
@@ -11,21 +12,24 @@ use skiff_api::volume::{is_home, is_shared};
 use crate::framework::meta;
 use crate::volume::shared::is_same_disk;
 
-/// A running pod that the restore has removed.
+/// A pod that is still running on its node, although the restore has removed it from the API.
 pub(super) struct RemovedPod {
     pub(super) name: String,
-    /// The volume of each of its claims, where the API has one. `None` if its node lacks the spec.
+    /// The name of the volume for each of the pod's claims. An entry is `None` if the API has no
+    /// volume for that claim. The whole field is `None` if the node does not have the pod's spec.
     pub(super) volumes: Option<Vec<Option<String>>>,
 }
 
-/// A node with its removed pods; `None` if it is silent.
+/// A node, and the removed pods that it reported. The pods are `None` if the node did not respond.
 pub(super) type NodeResponse = (Arc<Node>, Option<Vec<RemovedPod>>);
 
-/// A volume without a name stands for any.
+/// Returns the nodes for which `volume` must wait, each with the removed pod that may use the
+/// volume, if that pod is known. A `volume` without a name stands for any volume.
 pub(super) fn plan_holders(volume: &PersistentVolume, responses: &[NodeResponse]) -> Holders {
     let home = responses.iter().map(|response| &response.0).find(|node| is_home(volume, node));
     let before = Holders::of(volume).unwrap_or_default().0;
-    // The home of a shared volume ends its export to a lost machine, after its second silence.
+    // A shared volume need not wait for a lost machine that fails to respond for the second time,
+    // because the volume's home node then stops its export to that machine.
     let is_cut_off = |node: &Node| {
         is_shared(volume)
             && !is_ready(node)
@@ -56,7 +60,8 @@ fn pod_may_use_volume(pod: &RemovedPod, volume: &PersistentVolume) -> bool {
     let Some(used) = &pod.volumes else { return true };
     let is_this =
         |name: &String| volume.metadata.name.as_ref().is_none_or(|volume_name| volume_name == name);
-    // A claim that is newer than the backup may have taken over any volume.
+    // If the API has no volume for a claim, the claim is newer than the backup, and it may have
+    // been bound to any volume.
     used.iter().any(|name| name.as_ref().is_none_or(is_this))
 }
 

@@ -1,10 +1,13 @@
-//! Volume preparer: has nodes reserve, clone and expand the volumes that Skiff provisions.
+//! Volume preparer, which tells nodes to reserve space for, clone and expand the volumes that Skiff
+//! provisions.
 //!
-//! Writes annotations and capacity of volumes, and capacity and conditions of claims.
+//! The controller writes the annotations and the capacity of volumes, and the capacity and the
+//! conditions of claims.
 //!
-//! The provisioner notes the work in a new volume, and the binder waits until the notes are
-//! gone. So a claim never gets half a clone, and whatever a node has created has an object
-//! to be reclaimed by. Each request to a node can be repeated.
+//! The provisioner records the pending work in annotations of the new volume, and the binder waits
+//! until these annotations are gone. A claim therefore never gets an incomplete clone. Everything
+//! that a node has created also has a PersistentVolume through which it can be reclaimed. Each
+//! request to a node is safe to repeat.
 
 pub(super) mod plan;
 
@@ -33,18 +36,19 @@ use crate::framework::pods;
 use crate::framework::queue::Queue;
 use crate::framework::runner::{Controller, Next};
 
-/// Condition of a claim whose file system grows when no pod uses it.
+/// The condition of a claim whose file system can be expanded only when no pod uses it.
 const RESIZE_PENDING: &str = "FileSystemResizePending";
-/// Wait before the next attempt at that, in case something other than a pod holds the volume.
+/// The delay before a pending expansion is tried again. The retry is needed in case something other
+/// than a pod is using the volume.
 const RESIZE_RETRY: Duration = Duration::from_secs(300);
 
-/// The volume preparer. Its keys are those of claims.
+/// The controller that prepares and expands Skiff's volumes. Each queue key identifies a claim.
 pub(crate) struct VolumePreparer {
     context: Context,
 }
 
 impl VolumePreparer {
-    /// The controller and the queue that the caches feed.
+    /// Creates the controller and its work queue, and subscribes the queue to the caches.
     pub(crate) fn new(context: &Context) -> (Arc<Self>, Queue<Key>) {
         let queue = Queue::new();
         let caches = &context.caches;
@@ -58,15 +62,17 @@ impl VolumePreparer {
         (Arc::new(Self { context: context.clone() }), queue)
     }
 
-    /// Gives a new volume its space and content. If its node or its source is gone, deletes
-    /// it: the provisioner then starts again, or tells why it cannot.
+    /// Reserves the space of a new volume, or copies its initial content. If the volume's node or
+    /// its clone source is gone, deletes the volume instead. The provisioner then starts again, or
+    /// reports why it cannot.
     async fn finish_new_volume(
         &self,
         claim: &PersistentVolumeClaim,
         cached: &PersistentVolume,
     ) -> Result<(), Error> {
         let name = meta::name(&cached.metadata);
-        // The cache may still show a volume as unfinished that a pod writes to.
+        // Read the volume from the API server. The cache may still show it as unfinished although a
+        // pod already writes to it.
         let Some(volume) = self.fetch_volume(name).await?.filter(plan::is_unfinished) else {
             return Ok(());
         };
@@ -79,12 +85,14 @@ impl VolumePreparer {
         if !is_possible {
             return LocalProvisioner::new(&self.context).delete_volume(&volume).await;
         }
-        // A restore may have marked the volume, and has yet to fill it.
+        // A restore may have set the transfer annotation and may still have to fill the volume.
+        // Keep that annotation, and remove only the annotation of a clone.
         let transfer = meta::annotation(&volume.metadata, TRANSFER);
         let restore_transfer = transfer.filter(|_| plan::source_volume(&volume).is_none());
         let annotations =
             json!({TRANSFER: restore_transfer, SIZE_ENFORCED: size_limit(&volume).map(|_| "true")});
-        // The binder may have written the volume meanwhile, which is no reason to copy again.
+        // The binder may have written the volume in the meantime, which must not cause another
+        // copy. So read the volume again, and continue if its annotations are unchanged.
         let has_same_annotations =
             |latest: &PersistentVolume| latest.metadata.annotations == volume.metadata.annotations;
         let Some(latest) = self.fetch_volume(name).await?.filter(has_same_annotations) else {
@@ -98,7 +106,8 @@ impl VolumePreparer {
         Ok(())
     }
 
-    /// Fills the volume from the volume `source`. False if that is gone or released.
+    /// Copies the content of the volume `source` into `volume`. Returns false if the source is gone
+    /// or released.
     async fn copy_from_source(
         &self,
         claim: &PersistentVolumeClaim,
@@ -115,14 +124,16 @@ impl VolumePreparer {
             let failed = |why| Error::Unfinished(format!("cannot copy volume {source}: {why}"));
             Report::outcome(&response).map_err(failed)?;
         }
-        // A deletion, a move and an import each change the object before they touch a file.
+        // A deletion, a move and an import each change the PersistentVolume before they touch any
+        // file. So if the source object is unchanged, none of them has disturbed the copy.
         if self.fetch_volume(source).await? != Some(before) {
             return Err(Error::Unfinished(format!("volume {source} changed during the copy")));
         }
         Ok(true)
     }
 
-    /// Expands the file system, if any, then the volume, then the claim.
+    /// Expands the volume's file system if it has one, then updates the capacity of the
+    /// PersistentVolume, and then the capacity of the claim.
     async fn expand_volume(
         &self,
         claim: &PersistentVolumeClaim,
@@ -175,13 +186,15 @@ impl VolumePreparer {
         Ok(Next::After(RESIZE_RETRY))
     }
 
-    /// Has the node create or expand the file system of a volume that has a limit.
+    /// Tells the volume's node to create or expand the volume's file system. Does nothing if the
+    /// volume has no size limit.
     async fn reserve_space(&self, volume: &PersistentVolume) -> Result<(), Error> {
         let Some(bytes) = size_limit(volume) else { return Ok(()) };
         self.request_from_home_node(volume, &format!("/size/{bytes}")).await.map(drop)
     }
 
-    /// The answer of the volume's node to an action. `None` for a hollow node, which has no files.
+    /// Sends the request `action` to the node that stores the volume, and returns the response.
+    /// Returns `None` for a hollow (simulated) node, which has no files.
     async fn request_from_home_node(
         &self,
         volume: &PersistentVolume,
@@ -252,7 +265,7 @@ impl Controller for VolumePreparer {
             return Ok(Next::OnChange);
         };
         done.inspect_err(|error| {
-            // A conflict only shows that a cache lags.
+            // A conflict only means that a cache is stale, so it is not reported to the user.
             if !(matches!(error, Error::Api { .. }) && error.is_expected()) {
                 self.record_event(&claim, Warning, reason, chain(error));
             }

@@ -1,4 +1,5 @@
-//! Plans the size limit, the first content and the expansion of a provisioned volume. Pure.
+//! Plans the size limit, the initial content and the expansion of a volume that Skiff provisions.
+//! This file does no I/O.
 
 use std::collections::BTreeMap;
 
@@ -13,12 +14,12 @@ use crate::framework::error::Error;
 use crate::framework::meta::{self, Key};
 use crate::volume::{bound_claim_uid, claim_phase};
 
-/// Parameter of a class that makes the size of its volumes a limit.
+/// The StorageClass parameter that turns the requested size of its volumes into an enforced limit.
 const ENFORCE_SIZE: &str = "enforceSize";
-/// Value of [`SIZE_ENFORCED`] until the node has reserved the space.
+/// The value of the annotation [`SIZE_ENFORCED`] until the node has reserved the space.
 const PENDING: &str = "pending";
 
-/// The claim that this one clones.
+/// Returns the key of the claim that `claim` clones, or `None` if its data source is not a claim.
 pub(in crate::volume) fn source_claim(claim: &PersistentVolumeClaim) -> Option<Key> {
     let source = claim.spec.as_ref()?.data_source.as_ref()?;
     let is_claim = source.kind == "PersistentVolumeClaim"
@@ -26,7 +27,7 @@ pub(in crate::volume) fn source_claim(claim: &PersistentVolumeClaim) -> Option<K
     is_claim.then(|| Key::new(meta::namespace(&claim.metadata), &source.name))
 }
 
-/// The volume whose content this one has yet to get.
+/// Returns the name of the volume from which `volume` still has to be cloned, if any.
 pub(in crate::volume) fn source_volume(volume: &PersistentVolume) -> Option<String> {
     match Transfer::of(volume)? {
         Transfer::Clone { source } => Some(source),
@@ -34,14 +35,16 @@ pub(in crate::volume) fn source_volume(volume: &PersistentVolume) -> Option<Stri
     }
 }
 
-/// Whether the volume lacks its space or its content, and so must not be bound.
+/// Returns true if the volume's space is not reserved yet or its content is not copied yet. Such a
+/// volume must not be bound.
 pub(in crate::volume) fn is_unfinished(volume: &PersistentVolume) -> bool {
     meta::annotation(&volume.metadata, SIZE_ENFORCED) == Some(PENDING)
         || source_volume(volume).is_some()
 }
 
-/// Notes in a new volume the work that class and claim ask of its node. `source` is the
-/// claim's [`source_claim`] with its volume, if both exist.
+/// Adds annotations to a new volume that describe the work its node must do: enforcing the size,
+/// and cloning. `source` is the claim's [`source_claim`] together with that claim's volume, if both
+/// exist.
 pub(in crate::volume) fn annotate_pending_work(
     volume: &mut PersistentVolume,
     claim: &PersistentVolumeClaim,
@@ -78,7 +81,8 @@ pub(in crate::volume) fn annotate_pending_work(
     Ok(())
 }
 
-/// The warning for a local class with unknown parameters. Such a class still provisions.
+/// Returns a warning if a local StorageClass has unknown parameters. Such a class still provisions
+/// volumes.
 pub(in crate::volume) fn unknown_parameters_warning(class: &StorageClass) -> Option<String> {
     let keys = class.parameters.as_ref()?.keys();
     let unknown: Vec<&String> = keys.filter(|key| key.as_str() != ENFORCE_SIZE).collect();
@@ -104,12 +108,13 @@ enum CloneSourceError {
     Larger(Quantity),
 }
 
-/// The name of the volume to copy.
+/// Checks that the source claim can be cloned, and returns the name of the volume to copy.
 fn check_clone_source(
     claim: &PersistentVolumeClaim,
     source: Option<(&PersistentVolumeClaim, &PersistentVolume)>,
 ) -> Result<String, CloneSourceError> {
-    // Anybody can name another's volume in a claim, so the volume has to name the claim too.
+    // Any user can write the name of another user's volume into a claim. So the volume must also
+    // refer to the source claim.
     let bound = source.filter(|(source, volume)| {
         claim_phase(source) == Some("Bound")
             && bound_claim_uid(volume) == source.metadata.uid.as_deref()
@@ -126,7 +131,8 @@ fn check_clone_source(
     }
 }
 
-/// The size that the volume of a bound claim has to grow to.
+/// Returns the size to which the volume of a bound claim must grow, or `None` if it needs no
+/// expansion.
 pub(super) fn plan_expansion(
     claim: &PersistentVolumeClaim,
     volume: &PersistentVolume,

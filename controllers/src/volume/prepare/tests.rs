@@ -1,4 +1,4 @@
-//! Tests of limits, clones and expansion.
+//! Tests of the volume preparer: size limits, clones and expansion.
 
 use k8s_openapi::api::core::v1::Node;
 use serde::de::DeserializeOwned;

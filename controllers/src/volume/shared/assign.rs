@@ -1,17 +1,19 @@
-//! Shared volume controller: tells each agent its part in shared volumes.
+//! Shared volume controller, which tells each agent which shared volumes it must export or mount.
 //!
-//! Reads volumes, claims, pods and nodes. A pod on another machine than its volume takes three
-//! requests: its node blocks the NFS server for pods, the home exports to that node, and the
-//! node learns the path. Each answer queues the next request.
+//! The controller reads volumes, claims, pods and nodes. If a pod runs on another machine than its
+//! volume, three requests are needed. First, the pod's node blocks its pods' direct access to the
+//! NFS server. Then the volume's home node exports the volume to that node. Finally, the pod's node
+//! learns the path. Each response queues the next request.
 //!
-//! An export has to outlast the mount. Without it a client cannot return its locks and
-//! delegations, and the server keeps other nodes from those files.
+//! An export must be kept until the volume is unmounted. Without the export, an NFS client cannot
+//! return its locks and delegations, and the server then denies other nodes access to those files.
 //!
-//! Before its first request to a node, the controller names itself in the Node ([`SENDER`]). It
-//! does so again when the agent removes the name to learn whether this controller still runs.
+//! Before its first request to a node, the controller writes its own id to the Node's annotation
+//! [`SENDER`]. An agent may remove this annotation to find out whether the controller still runs.
+//! The controller then writes it again.
 //!
-//! Answers are kept in memory only. Agents store their part, so mounts and exports do not
-//! depend on the control plane.
+//! The agents' responses are kept only in memory. Each agent stores its assignment, so that mounts
+//! and exports do not depend on the control plane.
 
 use std::collections::HashSet;
 use std::net::IpAddr;
@@ -47,12 +49,15 @@ use crate::framework::queue::Queue;
 use crate::framework::runner::{Controller, Next};
 use crate::volume::{local, volume_name};
 
-/// Pause after a failure. No event tells that somebody has installed the NFS server.
+/// The delay before a failed assignment is sent again. A timer is needed because no event reports
+/// that somebody has installed the NFS server.
 const RETRY_DELAY: Duration = Duration::from_secs(10);
-/// Time for an unmount that no change of the pod will confirm.
+/// The time that a node gets to unmount a volume if no later change of the pod will confirm the
+/// unmount.
 const UNMOUNT_GRACE_PERIOD: Duration = Duration::from_secs(10);
 
-/// A claim of a pod that has just ended by itself, or was deleted by force.
+/// A claim that may still be mounted on a node, because its pod has just terminated by itself or
+/// was deleted by force.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) struct PendingUnmount {
     claim: Key,
@@ -60,36 +65,39 @@ pub(crate) struct PendingUnmount {
     pod_uid: Option<String>,
 }
 
-/// Subject of a pass.
+/// The work that one pass of the shared volume controller does.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) enum SharedVolumeTask {
-    /// The servers may have changed, which concerns every node.
+    /// The set of NFS servers may have changed, so every node needs a new assignment.
     All,
-    /// The pods of a claim have changed.
+    /// The pods that use this claim have changed.
     Claim(Key),
     Node(String),
-    /// The time for an unmount is over.
+    /// The grace period for this unmount has expired.
     UnmountGraceExpired(PendingUnmount),
 }
 
-/// The shared volume controller.
+/// The controller that tells each agent which shared volumes it must export or mount.
 pub(crate) struct SharedVolumeController {
     context: Context,
-    /// The value for [`SENDER`].
+    /// The random id of this controller instance, which it writes to the Nodes' annotation
+    /// [`SENDER`].
     id: String,
     queue: Queue<SharedVolumeTask>,
     responses: Mutex<AgentResponses>,
     pending_unmounts: Arc<Mutex<HashSet<PendingUnmount>>>,
 }
 
-/// The claims that a pod needs on its node. The agent reports the end of a deleted pod, then
-/// unmounts, and then ends the grace period.
+/// Returns the claims that a pod still needs on its node. A deleted pod needs them until its grace
+/// period is zero. Its agent first reports that the pod has terminated, then unmounts the volumes,
+/// and only then sets the grace period to zero.
 fn claims_needed_by(pod: &Pod) -> Vec<Key> {
     let is_needed = !pods::is_terminal(pod) || pod.metadata.deletion_grace_period_seconds > Some(0);
     pods::claim_keys(pod).filter(|_| is_needed).collect()
 }
 
-/// The claims that may still be mounted although this change ends a pod's need for them.
+/// Returns the claims that the pod no longer needs after this change from `old` to `new`, but that
+/// may still be mounted.
 fn plan_unmounts_after_pod_change(
     old: Option<&Arc<Pod>>,
     new: Option<&Arc<Pod>>,
@@ -103,7 +111,8 @@ fn plan_unmounts_after_pod_change(
     pods::claim_keys(pod).map(pending_unmount).collect()
 }
 
-/// The claims that may still be mounted although the pods that a restore removed have ended.
+/// Returns the claims that may still be mounted on nodes where a pod that a restore removed has
+/// just terminated.
 fn plan_unmounts_after_hold_release(
     old: &PersistentVolume,
     new: &PersistentVolume,
@@ -117,13 +126,14 @@ fn plan_unmounts_after_hold_release(
         .collect()
 }
 
-/// The facts of a node that assignments depend on.
+/// Returns the properties of a node on which the assignments depend: its readiness, its address and
+/// its boot id.
 fn node_assignment_inputs(node: &Arc<Node>) -> (bool, Option<IpAddr>, Option<&str>) {
     (is_ready(node), primary_address(node), boot_id(node))
 }
 
 impl SharedVolumeController {
-    /// The controller and the queue that the caches feed.
+    /// Creates the controller and its work queue, and subscribes the queue to the caches.
     pub(crate) fn new(context: &Context) -> (Arc<Self>, Queue<SharedVolumeTask>) {
         let queue = Queue::new();
         let caches = &context.caches;
@@ -178,7 +188,7 @@ impl SharedVolumeController {
         (Arc::new(Self { context, id, queue: queue.clone(), responses, pending_unmounts }), queue)
     }
 
-    /// The nodes that are machines, and have described themselves.
+    /// Returns the nodes that are real machines (not hollow nodes) and have reported their boot id.
     fn real_nodes(&self) -> Vec<Arc<Node>> {
         let mut nodes = self.context.caches.nodes.all();
         nodes.retain(|node| !is_hollow(node) && boot_id(node).is_some());
@@ -192,14 +202,17 @@ impl SharedVolumeController {
         pods
     }
 
-    /// A retained volume still names its claim, and a new claim may have that name.
+    /// Returns the key of the claim to which the volume is currently bound. The name in `claimRef`
+    /// is not enough, because a retained volume still refers to its deleted claim, and a new claim
+    /// may have the same name.
     fn bound_claim_key(&self, volume: &PersistentVolume) -> Option<Key> {
         let claims = &self.context.caches.claims;
         claim_key(volume)
             .filter(|key| claims.get(key).is_some_and(|claim| is_bound_to(volume, &claim)))
     }
 
-    /// The shared ones of these volumes, with the nodes of their pods.
+    /// Returns the shared volumes among `volumes`, each with the nodes that use it or may still use
+    /// it.
     fn shared_volumes_with_nodes(
         &self,
         volumes: Vec<Arc<PersistentVolume>>,
@@ -207,7 +220,8 @@ impl SharedVolumeController {
         let with_users = |volume: Arc<PersistentVolume>| {
             let claim = self.bound_claim_key(&volume);
             let pods = self.pods_needing_claim(claim.clone());
-            // Late writes to a volume that is being moved would be lost.
+            // A volume that is being moved gets no grace period for unmounts, because late writes
+            // to it would be lost.
             let claim = claim.filter(|_| Transfer::of(&volume).is_none());
             let pending_unmounts = self.pending_unmounts.lock();
             let late =
@@ -221,7 +235,8 @@ impl SharedVolumeController {
         volumes.into_iter().filter(|volume| is_shared(volume)).map(with_users).collect()
     }
 
-    /// Queues the volume's home, and the nodes that have or just had its pods.
+    /// Queues a pass for the volume's home node, and for the nodes that use the volume or used it
+    /// until now.
     fn queue_nodes_of_volume(&self, (volume, users): &VolumeWithNodes) {
         let responses = self.responses.lock();
         let reported = home(volume).and_then(|home| {
@@ -232,7 +247,8 @@ impl SharedVolumeController {
         nodes.for_each(|node| self.queue.add(SharedVolumeTask::Node(node.to_owned())));
     }
 
-    /// Selects the home for a waiting claim whose pod bypasses the scheduler with `nodeName`.
+    /// Selects the home node for a claim that waits for its first consumer, if the claim's pod
+    /// bypasses the scheduler with `nodeName`.
     async fn select_home_node(&self, claim: &PersistentVolumeClaim) -> Result<(), Error> {
         let class = Key::new("", class_of_claim(claim).unwrap_or_default());
         let Some(class) = self.context.caches.storage_classes.get(&class) else { return Ok(()) };
@@ -257,7 +273,8 @@ impl SharedVolumeController {
         let node = nodes.iter().find(|node| meta::name(&node.metadata) == name);
         let Some(node) = node.filter(|node| is_ready(node)) else { return Next::OnChange };
         let volumes = self.shared_volumes_with_nodes(self.context.caches.volumes.all());
-        // After a restore, the exports stay as they are until their users are known.
+        // After a restore, leave all exports unchanged until it is known which nodes use the
+        // volumes.
         let has_unknown_users = volumes
             .iter()
             .any(|(volume, _)| Holders::of(volume).is_some_and(|holders| holders.0.is_empty()));
@@ -286,7 +303,9 @@ impl SharedVolumeController {
         if is_done { Next::OnChange } else { Next::After(RETRY_DELAY) }
     }
 
-    /// Lets a node without a pod in the API keep its export, but not gain one by its own word.
+    /// Changes `desired` so that a node gets a new export only if the API shows a pod of the volume
+    /// on that node. Any other node may keep an export that it already has, but its own report is
+    /// not enough to get a new one.
     fn restrict_new_exports_to_pod_nodes(&self, desired: &mut Assignment) {
         for held in desired.held.values_mut() {
             let pods = self.pods_needing_claim(self.bound_claim_key(&held.volume));
@@ -321,7 +340,8 @@ impl SharedVolumeController {
         Ok(AgentResponse { blocked_servers: desired.servers, report })
     }
 
-    /// Tells the volume's pods on `node` about a new answer that their agent does not report.
+    /// Records a warning Event for the volume's pods on `node` if the new response shows a problem
+    /// that the pods' agent does not report itself.
     fn warn_pods(
         &self,
         node: &str,

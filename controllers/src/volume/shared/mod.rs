@@ -1,8 +1,10 @@
-//! The provisioner `skiff.dev/shared`: volumes for pods on several nodes.
+//! The provisioner `skiff.dev/shared`, which provides volumes that pods on several nodes can use at
+//! the same time.
 //!
-//! Such a volume is planned like a local one. Then it either stays on that node, its home,
-//! or becomes a directory on the NAS that its class names (`nas`). `plan` works out each
-//! node's part in the volumes with a home, and `assign` tells the agents.
+//! A shared volume is first planned like a local volume. It then either stays on the chosen node,
+//! which is its *home node*, or becomes a directory on the NAS that its StorageClass specifies (see
+//! `nas`). For the volumes with a home node, `plan` computes what each node must do, and `assign`
+//! sends that assignment to the agents.
 
 mod assign;
 pub(super) mod nas;
@@ -21,13 +23,16 @@ use crate::framework::meta;
 pub(crate) use assign::SharedVolumeController;
 pub(super) use plan::{boot_id, is_same_disk};
 
-/// The `spec.nfs.server` of a volume with a home. The source is immutable, while homes and
-/// their addresses change; this name never resolves.
+/// The value of `spec.nfs.server` for a volume that has a home node. A volume's source is
+/// immutable, but its home node and that node's address can change. So the field contains this
+/// placeholder name, which never resolves.
 const PLACEHOLDER_SERVER: &str = "shared.skiff.invalid";
-/// Time for an agent to answer. It may have to start the NFS server, or mount a NAS.
+/// The time that an agent gets to respond. The agent may first have to start the NFS server or
+/// mount a NAS.
 const AGENT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Turns a local volume that is planned for `node` into one of this shared class.
+/// Converts a local volume that was planned for `node` into a shared volume of the StorageClass
+/// `class`.
 pub(super) fn convert_to_shared(volume: &mut PersistentVolume, class: &StorageClass, node: &str) {
     let nas = nas::server_and_path_of_class(class).ok().flatten();
     let (server, parent) = nas.unwrap_or((PLACEHOLDER_SERVER, ""));
@@ -44,7 +49,7 @@ pub(super) fn convert_to_shared(volume: &mut PersistentVolume, class: &StorageCl
     }
 }
 
-/// A failed exchange with the agent of the named node.
+/// The failure of a request to an agent. The `String` in a variant is the name of the agent's node.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum AgentError {
     #[error("cannot annotate node {}: {}", .0, chain(.1))]
@@ -61,7 +66,7 @@ pub(super) enum AgentError {
     Report(String, serde_json::Error),
 }
 
-/// Sends `body` to a route of the node's agent. Returns the answer.
+/// Sends `body` in a PUT request to a route of the node's agent, and returns the response body.
 async fn put_to_agent(
     client: &kube::Client,
     node: &str,

@@ -1,5 +1,5 @@
-//! Directories on the user's NAS. Agents create and delete them: a master may lack an NFS
-//! client, or the NAS's permission.
+//! Creates and deletes the directories of shared volumes on the user's NAS. Agents do the actual
+//! work, because a master may have no NFS client, or the NAS may deny it access.
 
 use k8s_openapi::api::core::v1::PersistentVolume;
 use k8s_openapi::api::storage::v1::StorageClass;
@@ -12,13 +12,14 @@ use crate::framework::context::Context;
 use crate::framework::error::Error;
 use crate::framework::meta;
 
-/// Annotation of a volume on a NAS: the node that created its directory.
+/// The annotation of a volume on a NAS that records which node created the volume's directory.
 const CREATED_ON: &str = "skiff.dev/created-on";
-/// Number of nodes that one pass asks.
+/// The maximum number of nodes that one pass asks to create or delete a directory.
 const MAX_NODES_TRIED: usize = 3;
 
-/// The server and path that a shared class names, or the fault in its parameters. A
-/// misspelled one must not put data on a node that was meant for the NAS.
+/// Returns the NAS server and path that a shared StorageClass specifies, or `Ok(None)` if it
+/// specifies no NAS. Unknown parameters are an error, because a misspelled parameter must not put
+/// data on a node when it was meant for the NAS.
 pub(in crate::volume) fn server_and_path_of_class(
     class: &StorageClass,
 ) -> Result<Option<(&str, &str)>, &'static str> {
@@ -45,13 +46,14 @@ pub(in crate::volume) fn server_and_path_of_class(
     }
 }
 
-/// Whether a NAS holds this volume of Skiff.
+/// Returns true if Skiff provisioned this volume on a NAS.
 pub(in crate::volume) fn is_on_nas(volume: &PersistentVolume) -> bool {
     meta::annotation(&volume.metadata, PROVISIONED_BY) == Some(SHARED_PROVISIONER)
         && meta::annotation(&volume.metadata, HOME).is_none()
 }
 
-/// Creates the directory of a planned volume, if possible from the node of its first pod.
+/// Creates the NAS directory of a planned volume. If `selected` specifies the node of the volume's
+/// first pod, that node is preferred for the work.
 pub(in crate::volume) async fn create_directory(
     context: &Context,
     volume: &mut PersistentVolume,
@@ -62,7 +64,7 @@ pub(in crate::volume) async fn create_directory(
     Ok(())
 }
 
-/// Deletes the volume's directory.
+/// Deletes the volume's directory on the NAS.
 pub(in crate::volume) async fn delete_directory(
     context: &Context,
     volume: &PersistentVolume,
@@ -72,7 +74,9 @@ pub(in crate::volume) async fn delete_directory(
         .map(drop)
 }
 
-/// Returns the node that did the work, or the error of the first one.
+/// Tells an agent to create the volume's directory on the NAS if `exists` is true, and to delete it
+/// otherwise. Returns the name of the node that did the work. If all nodes fail, returns the first
+/// node's error.
 async fn ensure_directory_state(
     context: &Context,
     volume: &PersistentVolume,
@@ -82,7 +86,8 @@ async fn ensure_directory_state(
     let mut nodes = context.caches.nodes.all();
     nodes.retain(|node| is_ready(node) && !is_hollow(node) && !is_quarantined(node));
     nodes.sort_by_key(|node| node.metadata.name.as_deref() != preferred);
-    // The node of the first pod has to reach the NAS anyway.
+    // When creating a directory for a pod, try only one node, because the pod's node must be able
+    // to reach the NAS anyway.
     nodes.truncate(if exists && preferred.is_some() { 1 } else { MAX_NODES_TRIED });
     let desired = NasDirectory { volume: volume.clone(), exists };
     let mut failure = None;

@@ -1,4 +1,4 @@
-//! Plans a node's part in shared volumes. Pure.
+//! Plans which shared volumes a node must export or mount. This file does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
@@ -14,21 +14,23 @@ use skiff_api::volume::{LOCAL_VOLUMES_DIR, home};
 use crate::framework::indexes::claim_key;
 use crate::framework::meta;
 
-/// An agent's answer to its last assignment.
+/// An agent's response to the last assignment that it received.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(super) struct AgentResponse {
-    /// The servers from which it keeps its pods.
+    /// The NFS servers that the agent blocks for its pods, as the address of each home node by its
+    /// name.
     pub(super) blocked_servers: BTreeMap<String, IpAddr>,
     pub(super) report: Report,
 }
 
-/// Answers or failures, by node.
+/// The last response of each node's agent, or the error of the last request, by node name.
 pub(super) type AgentResponses = HashMap<String, Result<AgentResponse, String>>;
 
-/// A shared volume, and the nodes of its pods.
+/// A shared volume, and the names of the nodes whose pods use it.
 pub(super) type VolumeWithNodes = (Arc<PersistentVolume>, BTreeSet<String>);
 
-/// The assignment of `node`, which is one of `nodes`.
+/// Returns the assignment for `node`, which lists the shared volumes that it must export and mount.
+/// `nodes` contains all nodes, including `node`.
 pub(super) fn plan_assignment(
     node: &Node,
     nodes: &[Arc<Node>],
@@ -67,7 +69,8 @@ pub(super) fn plan_assignment(
         let access = match (home_node, responses.get(home)) {
             (None, _) => refused("has left the cluster"),
             (Some(home_node), _) if !is_ready(home_node) => refused("is not ready"),
-            // Only an answer from its present address proves that the home has that address.
+            // Ignore a response that the home node gave before its address changed. Only a response
+            // from the current address proves that the home node has that address.
             (_, Some(Ok(response)))
                 if response.blocked_servers.get(home) != desired.servers.get(home) =>
             {
@@ -79,7 +82,8 @@ pub(super) fn plan_assignment(
             (_, Some(Err(why))) if home != node_name => Some(Access::Refused(why.clone())),
             _ => None,
         };
-        // For older agents, which do not know the mark.
+        // Refuse access while a restore holds the volume. This is needed for older agents, which do
+        // not know the annotation `HELD_BY`.
         let access =
             Holders::of(volume).map(|holders| Access::Refused(holders.explain(name))).or(access);
         let used = access.map(|access| (name.to_owned(), Used { home: home.to_owned(), access }));
@@ -88,7 +92,7 @@ pub(super) fn plan_assignment(
     desired
 }
 
-/// The node's InternalIP of the primary family.
+/// Returns the node's InternalIP of the primary IP family.
 pub(super) fn primary_address(node: &Node) -> Option<IpAddr> {
     node_addresses(node).first().copied()
 }
@@ -110,9 +114,12 @@ fn plan_client_access(home: &Node, user: &Node, responses: &AgentResponses) -> O
     primary_address(user).map(if blocks_server { Client::Guarded } else { Client::Unconfirmed })
 }
 
-/// Whether both nodes see the same files, as in a lab. Nodes in containers share a kernel
-/// too, but each has its own files at the same path. This is the nodes' own word, so an agent
-/// checks it on its disk before it mounts.
+/// Returns true if both nodes see the same files, as the nodes of a lab do. Such nodes have the
+/// same boot id but different volume directories. Nodes in containers also share a kernel, but each
+/// has its own files at the same path.
+///
+/// This result relies on what the nodes report about themselves, so an agent verifies it on its
+/// disk before it mounts a volume.
 pub(crate) fn is_same_disk(first: &Node, second: &Node) -> bool {
     let dirs = [first, second].map(|node| meta::annotation(&node.metadata, LOCAL_VOLUMES_DIR));
     first.metadata.name == second.metadata.name
@@ -139,7 +146,7 @@ mod tests {
         })))
     }
 
-    /// A volume on n1 with a pod on n2.
+    /// Returns one volume whose home node is `n1`, and which a pod on `n2` uses.
     fn volume_on_n1_used_by_n2() -> [VolumeWithNodes; 1] {
         let annotations = json!({PROVISIONED_BY: SHARED_PROVISIONER, HOME: "n1"});
         let volume = typed(json!({"metadata": {"name": "v", "annotations": annotations}}));

@@ -1,9 +1,11 @@
-//! Limits how fast an autoscaler changes the number of replicas. Pure.
+//! Limits how fast an autoscaler changes the number of replicas. This module does no I/O.
 //!
-//! A stabilization window defers to earlier recommendations, and policies limit the
-//! change within a period. Both need the recent past, which is kept in memory: after
-//! a restart the first recommendation is the present number, so that nothing is
-//! scaled down before the window is over.
+//! There are two kinds of limits. A stabilization window takes earlier recommendations into
+//! account. A scaling policy limits the change within a period.
+//!
+//! Both limits need the recent history, which is kept only in memory. After a restart, the current
+//! number of replicas counts as the first recommendation, so that nothing is scaled down before the
+//! stabilization window is over.
 
 use std::time::Duration;
 
@@ -15,41 +17,48 @@ use tokio::time::Instant;
 
 use crate::framework::meta;
 
-/// Stabilization window for scaling down, unless the autoscaler sets one.
+/// The stabilization window for scaling down, if the autoscaler does not specify a window.
 const DEFAULT_SCALE_DOWN_WINDOW: Duration = Duration::from_secs(300);
-/// The longest stabilization window and the longest period that the API accepts.
+/// The time for which the history keeps an entry. The API accepts no stabilization window and no
+/// policy period that is longer.
 const HISTORY_RETENTION: Duration = Duration::from_secs(3600);
 
-/// Recent recommendations and changes of one autoscaler.
+/// The recent recommendations of one autoscaler, and its recent changes of the replica count.
 #[derive(Debug)]
 pub(super) struct ScalingHistory {
+    /// The time of each recommendation, and the recommended number of replicas.
     recommendations: Vec<(Instant, i32)>,
+    /// The time of each change, and the number of added replicas (negative if replicas were
+    /// removed).
     changes: Vec<(Instant, i32)>,
 }
 
-/// The limits of one autoscaler.
+/// The fields of an autoscaler's spec that limit the number of replicas.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct ScalingLimits<'a> {
-    /// `spec.minReplicas`.
+    /// The autoscaler's `spec.minReplicas`.
     pub(super) min: i32,
-    /// `spec.maxReplicas`.
+    /// The autoscaler's `spec.maxReplicas`.
     pub(super) max: i32,
-    /// `spec.behavior`.
+    /// The autoscaler's `spec.behavior`, which contains the stabilization windows and policies.
     pub(super) behavior: Option<&'a HorizontalPodAutoscalerBehavior>,
 }
 
-/// A number of replicas within the limits.
+/// The number of replicas after all limits were applied, with the explanations for the autoscaler's
+/// conditions.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct LimitedReplicas {
     pub(super) replicas: i32,
-    /// Reason and message of the condition `AbleToScale`.
+    /// The reason and the message of the condition `AbleToScale`.
     pub(super) able_to_scale: (&'static str, &'static str),
-    /// Whether a limit changed the number: status of the condition `ScalingLimited`.
+    /// Whether a limit changed the number of replicas. This is the status of the condition
+    /// `ScalingLimited`.
     pub(super) is_limited: bool,
-    /// Reason and message of that condition.
+    /// The reason and the message of the condition `ScalingLimited`.
     pub(super) scaling_limited: (&'static str, &'static str),
 }
 
+// Each constant below is the reason and the message of an autoscaler's condition.
 const READY_FOR_NEW_SCALE: (&str, &str) =
     ("ReadyForNewScale", "recommended size matches current size");
 const SCALE_UP_STABILIZED: (&str, &str) = (
@@ -76,18 +85,20 @@ const SCALE_DOWN_LIMIT: (&str, &str) = (
 );
 
 impl ScalingHistory {
-    /// The past of an autoscaler whose target has `current` replicas.
+    /// Starts the history of an autoscaler. The `current` number of replicas counts as the first
+    /// recommendation.
     pub(super) fn new(current: i32, now: Instant) -> Self {
         Self { recommendations: vec![(now, current)], changes: Vec::new() }
     }
 
-    /// Remembers that the number of replicas was changed.
+    /// Records that the autoscaler changed the number of replicas.
     pub(super) fn record_change(&mut self, from: i32, to: i32, now: Instant) {
         self.changes.retain(|(changed_at, _)| now.duration_since(*changed_at) < HISTORY_RETENTION);
         self.changes.push((now, to.saturating_sub(from)));
     }
 
-    /// Brings the `desired` number of replicas within the limits.
+    /// Applies the stabilization windows, the scaling policies, and the minimum and maximum to the
+    /// `desired` number of replicas. Also records `desired` as a recommendation.
     pub(super) fn apply_limits(
         &mut self,
         limits: ScalingLimits<'_>,
@@ -142,7 +153,8 @@ impl ScalingHistory {
         LimitedReplicas { replicas, able_to_scale, is_limited, scaling_limited }
     }
 
-    /// The number that the recommendations within the stabilization windows allow.
+    /// Records `desired` as a recommendation, and returns the number of replicas that the
+    /// recommendations within the stabilization windows allow.
     fn stabilize_recommendation(
         &mut self,
         behavior: Option<&HorizontalPodAutoscalerBehavior>,
@@ -176,7 +188,7 @@ impl ScalingHistory {
         if behavior.is_none() { highest } else { current.clamp(lowest, highest) }
     }
 
-    /// The most replicas that the policies allow.
+    /// Returns the largest number of replicas that the scale-up policies in `rules` allow now.
     fn max_replicas_by_policies(&self, rules: &HPAScalingRules, current: i32, now: Instant) -> i32 {
         let allowed_by_policy = |policy: &HPAScalingPolicy| {
             let initial_replicas = self.replicas_at_period_start(policy, current, now);
@@ -197,7 +209,7 @@ impl ScalingHistory {
         selected.unwrap_or(current)
     }
 
-    /// The fewest replicas that the policies allow.
+    /// Returns the smallest number of replicas that the scale-down policies in `rules` allow now.
     fn min_replicas_by_policies(&self, rules: &HPAScalingRules, current: i32, now: Instant) -> i32 {
         let allowed_by_policy = |policy: &HPAScalingPolicy| {
             let initial_replicas = self.replicas_at_period_start(policy, current, now);
@@ -219,7 +231,8 @@ impl ScalingHistory {
         selected.unwrap_or(current)
     }
 
-    /// The number of replicas when the policy's period began.
+    /// Returns the number of replicas at the start of the policy's period. It is computed by
+    /// undoing the changes that were made within the period.
     fn replicas_at_period_start(
         &self,
         policy: &HPAScalingPolicy,
@@ -247,8 +260,8 @@ mod tests {
         json!({ "type": type_, "value": value, "periodSeconds": period })
     }
 
-    /// An autoscaler whose recommendations are applied every 15 seconds. Returns the
-    /// replicas and the reason of their limit.
+    /// Simulates an autoscaler that applies one recommendation from `desired` every 15 seconds.
+    /// Returns the number of replicas after each step, with the reason that explains the number.
     fn simulate_scaling(
         behavior: Option<&HorizontalPodAutoscalerBehavior>,
         start: i32,

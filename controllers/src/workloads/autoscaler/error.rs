@@ -1,25 +1,30 @@
-//! The reasons why a metric asks for no number of replicas. The messages are upstream's.
+//! The errors that keep a metric from recommending a number of replicas. The messages follow those
+//! of Kubernetes.
 
 use std::sync::Arc;
 
 use crate::framework::error::chain;
 use crate::workloads::scale::ScaleError;
 
+/// The reason why a metric cannot recommend a number of replicas.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum MetricError {
-    /// All resource metrics of an autoscaler share one request, and so its error.
+    /// The usage of a resource cannot be fetched. All resource metrics of an autoscaler share one
+    /// request, so they also share its error.
     #[error("unable to get metrics for resource {0}: {1}")]
     Resource(String, Arc<FetchError>),
     #[error("unable to get metric {0}: {1}")]
     Custom(String, FetchError),
     #[error("unable to get external metric {0}: {1}")]
     External(String, FetchError),
-    /// The error for the metric of an object, with the object's kind and name.
+    /// The metric of an object cannot be fetched. The string contains the object's kind and name.
     #[error("{0} (of {1})")]
     OfObject(Box<Self>, String),
+    /// The kind of the object that the metric describes cannot be discovered.
     #[error(transparent)]
     DescribedKind(#[from] ScaleError),
-    /// The autoscaler, its pods or the readings do not allow a computation.
+    /// The number of replicas cannot be computed from the autoscaler's spec, its pods and the
+    /// readings.
     #[error("{0}")]
     Unusable(String),
 }
@@ -30,7 +35,8 @@ impl From<&str> for MetricError {
     }
 }
 
-/// A failed request to one of the metrics APIs: `resource`, `custom` or `external`.
+/// A failed request to one of the metrics APIs. The string in each variant says which API it was:
+/// `resource`, `custom` or `external`.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum FetchError {
     #[error("unable to fetch metrics from {} metrics API: {}", .0, chain(.1))]

@@ -1,8 +1,8 @@
 //! Reads metrics from the standard metrics APIs.
 //!
-//! The API server serves `metrics.k8s.io` itself, from the agents' measurements.
-//! `custom.metrics.k8s.io` and `external.metrics.k8s.io` are aggregated APIs of other
-//! people's software, such as the Prometheus adapter or KEDA.
+//! Skiff's API server serves `metrics.k8s.io` itself, from the measurements of the agents.
+//! `custom.metrics.k8s.io` and `external.metrics.k8s.io` are aggregated APIs. Other software serves
+//! them, such as the Prometheus adapter or KEDA.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,45 +28,49 @@ use super::replicas::{Reading, ReadingsByPod};
 use crate::framework::error::is_not_found;
 use crate::workloads::scale::ScaleClient;
 
-/// Longest wait for a metrics API. One that hangs must not stop scaling by the others.
+/// The longest time to wait for a metrics API. An API that hangs must not keep the autoscaler from
+/// scaling by its other metrics.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
-/// Window of a custom metric that does not name one.
+/// The measurement window that is assumed for a custom metric if the response specifies no window.
 const DEFAULT_CUSTOM_METRIC_WINDOW: Duration = Duration::from_secs(60);
-/// Versions of the custom metrics API, which differ in fields that nothing here reads.
+/// The versions of the custom metrics API, newest first. They differ only in fields that this
+/// module does not read.
 const CUSTOM_METRICS_API_VERSIONS: [&str; 2] = ["v1beta2", "v1beta1"];
 
 /// The measurement of one metric.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) enum Measurement {
-    /// One value per pod.
+    /// The metric has one value for each pod.
     PerPod(ReadingsByPod),
-    /// One value in thousandths.
+    /// The metric has a single value, in thousandths of its unit.
     Single(i64),
 }
 
 /// Reads the metrics of one autoscaler.
 pub(super) struct MetricsReader<'a> {
-    /// Client of the API server.
+    /// The client for requests to the API server.
     pub(super) client: &'a Client,
-    /// Finds the resources of described objects.
+    /// Discovers the resource of the object that a metric of the type `Object` describes.
     pub(super) scale_client: &'a ScaleClient,
     /// The autoscaler's namespace.
     pub(super) namespace: &'a str,
-    /// Label selector of the target's pods.
+    /// The label selector for the pods of the autoscaler's target.
     pub(super) selector: &'a str,
 }
 
 impl MetricsReader<'_> {
-    /// Measures all metrics, in their order.
+    /// Fetches all metrics concurrently. The results have the same order as `specs`.
     pub(super) async fn measure_all(
         &self,
         specs: &[MetricSpec],
     ) -> Vec<Result<Measurement, MetricError>> {
-        // One request for all resources: agents measure anew for each.
+        // All resource metrics share one request, because the agents measure again for each
+        // request.
         let pod_metrics = OnceCell::new();
         join_all(specs.iter().map(|spec| self.measure_metric(spec, &pod_metrics))).await
     }
 
+    /// Fetches one metric. `pod_metrics` caches the response that all resource metrics share.
     async fn measure_metric(
         &self,
         spec: &MetricSpec,
@@ -106,7 +110,7 @@ impl MetricsReader<'_> {
         }
     }
 
-    /// The PodMetrics of the target's pods.
+    /// Fetches the PodMetrics objects of the target's pods from `metrics.k8s.io`.
     async fn fetch_pod_metrics(&self) -> Result<Vec<Value>, Arc<FetchError>> {
         let group = ["apis", "metrics.k8s.io", "v1beta1"];
         let path = encode_url_path(&[&group[..], &["namespaces", self.namespace, "pods"]].concat());
@@ -114,6 +118,7 @@ impl MetricsReader<'_> {
         fetch_metric_items(self.client, "resource", &path, &query).await.map_err(Arc::new)
     }
 
+    /// Fetches an external metric, and adds up all values in the response.
     async fn measure_external_metric(
         &self,
         metric: &MetricIdentifier,
@@ -138,13 +143,15 @@ impl MetricsReader<'_> {
         Ok(Measurement::Single(sum))
     }
 
+    /// Fetches a custom metric that describes one object, such as a Service.
     async fn measure_object_metric(
         &self,
         described: &CrossVersionObjectReference,
         metric: &MetricIdentifier,
     ) -> Result<Measurement, MetricError> {
         let api_version = described.api_version.as_deref().unwrap_or_default();
-        // A namespace is described from outside, and only the autoscaler's own.
+        // The metrics of a Namespace have a special URL path. An autoscaler can read them only for
+        // the namespace that it is in.
         let items = if described.kind == "Namespace" && !api_version.contains('/') {
             self.fetch_custom_metric(&["metrics"], metric, None).await
         } else {
@@ -166,7 +173,9 @@ impl MetricsReader<'_> {
         }
     }
 
-    /// The values of a custom metric of an object, or of the pods that are selected.
+    /// Fetches the values of a custom metric, either for one object or for the pods that match
+    /// `pod_selector`. `object_path` contains the segments of the URL path that identify the
+    /// objects.
     async fn fetch_custom_metric(
         &self,
         object_path: &[&str],
@@ -183,7 +192,7 @@ impl MetricsReader<'_> {
         };
         let [newer, older] = CUSTOM_METRICS_API_VERSIONS;
         let items = match fetch_version(newer).await {
-            // The adapter may serve the other version only.
+            // The metrics adapter may serve only the older version of the API.
             Err(FetchError::Request(_, error)) if is_not_found(&error) => {
                 fetch_version(older).await
             }
@@ -193,7 +202,7 @@ impl MetricsReader<'_> {
     }
 }
 
-/// The items of a list from one of the metrics APIs.
+/// Requests a list from one of the metrics APIs, and returns its items. An empty list is an error.
 async fn fetch_metric_items(
     client: &Client,
     api: &'static str,
@@ -217,6 +226,8 @@ async fn fetch_metric_items(
     }
 }
 
+/// Joins `segments` into a URL path. The segments are percent-encoded, except for dots and the
+/// wildcard `*`.
 fn encode_url_path(segments: &[&str]) -> String {
     let encoded = segments.iter().map(|segment| match *segment {
         "*" => "*".to_owned(),
@@ -225,6 +236,7 @@ fn encode_url_path(segments: &[&str]) -> String {
     encoded.fold(String::new(), |path, segment| format!("{path}/{segment}"))
 }
 
+/// Formats a label selector for a URL's query. Returns an empty string if there is no selector.
 fn selector_to_string(selector: Option<&Labels>) -> Result<String, MetricError> {
     let Some(selector) = selector else { return Ok(String::new()) };
     let selector =
@@ -232,7 +244,8 @@ fn selector_to_string(selector: Option<&Labels>) -> Result<String, MetricError> 
     Ok(selector.to_string())
 }
 
-/// Name and usage of a pod, or of one of its containers.
+/// Reads the pod's name and its usage of `resource` from a PodMetrics object. If `container` is
+/// given, only that container counts. Returns `None` if the usage is unknown.
 fn parse_pod_usage(
     pod: &Value,
     resource: &str,
@@ -253,6 +266,7 @@ fn parse_pod_usage(
     Some((name.to_owned(), reading_from_item(pod, total_usage, Duration::ZERO)))
 }
 
+/// Combines `value` with the timestamp and the measurement window of an item from a metrics API.
 fn reading_from_item(item: &Value, value: i64, default_window: Duration) -> Reading {
     let seconds = item["window"].as_str().and_then(duration_seconds);
     let seconds = seconds.or_else(|| item["windowSeconds"].as_i64());
@@ -266,6 +280,7 @@ fn metric_value_in_thousandths(item: &Value) -> Option<i64> {
     parse_thousandths(&item["value"])
 }
 
+/// Parses a quantity, which may be a JSON string or a number, into thousandths of its unit.
 fn parse_thousandths(quantity: &Value) -> Option<i64> {
     let text = quantity.as_str().map_or_else(|| quantity.to_string(), str::to_owned);
     text.parse().ok().map(Quantity::millis)
@@ -296,7 +311,8 @@ mod tests {
         assert_eq!((name.as_str(), reading.window), ("web-1", Duration::from_secs(15)));
     }
 
-    /// A server with these answers by path and query; others are not found.
+    /// Returns a client for a fake server. `responses` maps each path with its query to a response
+    /// body. All other requests get the status 404.
     fn client_with_responses(responses: Value) -> Client {
         let service = tower::service_fn(move |request: Request<kube::client::Body>| {
             let uri = request.uri().to_string();

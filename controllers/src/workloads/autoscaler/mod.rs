@@ -1,15 +1,16 @@
-//! HorizontalPodAutoscaler controller: adapts the number of replicas to metrics.
+//! The HorizontalPodAutoscaler controller adapts a workload's number of replicas to metrics.
 //!
-//! Reads HorizontalPodAutoscalers, pods, the metrics APIs, and the subresource `scale`
-//! of any kind. Writes that subresource and the autoscaler's `status`.
+//! It reads HorizontalPodAutoscalers, pods, the metrics APIs, and the `scale` subresource of any
+//! kind. It writes the `scale` subresource and the autoscaler's `status`.
 //!
-//! Metrics have no watch, so each autoscaler is looked at every 15 seconds. Without
-//! autoscalers nothing runs.
+//! Metrics cannot be watched, so each autoscaler gets a pass every 15 seconds. If there are no
+//! autoscalers, nothing runs.
 //!
-//! `replicas` computes what one metric asks for, `behavior` limits the change, and
-//! `plan` puts both together.
+//! The module `replicas` computes how many replicas one metric recommends. `behavior` limits how
+//! fast the number changes, and `plan` combines the two steps.
 //!
-//! Unlike in Kubernetes, `status.desiredReplicas` changes even if the target refuses the number.
+//! Unlike in Kubernetes, `status.desiredReplicas` changes even if the target rejects the new
+//! number.
 
 mod plan;
 
@@ -48,9 +49,9 @@ use crate::workloads::scale::ScaleClient;
 
 const COMPONENT: &str = "horizontal-pod-autoscaler";
 
-/// Time between two looks at the metrics.
+/// The time between two passes of an autoscaler. Each pass reads the metrics again.
 const SYNC_PERIOD: Duration = Duration::from_secs(15);
-/// The same while the target is starting and has no metrics yet.
+/// The shorter time between two passes while the target is starting and has no metrics yet.
 const STARTUP_SYNC_PERIOD: Duration = Duration::from_secs(5);
 
 /// The HorizontalPodAutoscaler controller.
@@ -60,18 +61,19 @@ pub(crate) struct Autoscalers {
     states: Mutex<HashMap<Key, AutoscalerState>>,
 }
 
-/// Knowledge about an autoscaler that lasts from one pass to the next.
+/// The state that the controller keeps for one autoscaler from one pass to the next.
 struct AutoscalerState {
     history: ScalingHistory,
-    /// Selector of its target's pods.
+    /// The label selector for the pods of the autoscaler's target.
     selector: LabelSelector,
 }
 
 impl Autoscalers {
-    /// The controller and the queue that the caches feed.
+    /// Creates the controller and its work queue. Changes in the caches add keys to the queue.
     pub(crate) fn new(context: &Context) -> (Arc<Self>, Queue<Key>) {
         let queue = Queue::new();
-        // A changed status is our own, and would queue the next pass at once.
+        // Ignore changes of the status. This controller writes the status itself, so such a change
+        // would queue the next pass at once.
         queue.watches(&context.caches.autoscalers, |old, new| {
             let old_spec = old.map(|autoscaler| &autoscaler.spec);
             let new_spec = new.map(|autoscaler| &autoscaler.spec);
@@ -88,7 +90,8 @@ impl Autoscalers {
         (Arc::new(controller), queue)
     }
 
-    /// Measures, plans and scales.
+    /// Reads the target's scale and metrics, decides on the number of replicas, and scales the
+    /// target. The new status and the Events are collected in `plan`.
     async fn reconcile(
         &self,
         key: &Key,
@@ -119,6 +122,7 @@ impl Autoscalers {
         }
     }
 
+    /// Reads the metrics of the target's pods, and adds the resulting decision to `plan`.
     async fn measure_and_plan(
         &self,
         key: &Key,
@@ -147,7 +151,10 @@ impl Autoscalers {
         }
     }
 
-    /// The target's pods. No other autoscaler may scale them.
+    /// Returns the pods that the target's selector matches, and remembers the selector.
+    ///
+    /// Fails if the selector is invalid, or if another autoscaler also scales one of these pods.
+    /// The error consists of the reason and the message for the condition `ScalingActive`.
     fn select_target_pods(
         &self,
         key: &Key,
@@ -191,6 +198,7 @@ impl Autoscalers {
         Ok(pods)
     }
 
+    /// Scales the target from `current` to `replicas`, and records the outcome in `plan`.
     async fn apply_rescale(
         &self,
         key: &Key,

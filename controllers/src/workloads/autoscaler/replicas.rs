@@ -1,9 +1,10 @@
-//! Computes the replicas that one metric asks for. Pure.
+//! Computes the number of replicas that one metric recommends. This module does no I/O.
 //!
-//! The result is the number of ready pods times the ratio of usage to target. Pods
-//! without a reading damp the change: they count as fully used if the number would
-//! fall, and as idle if it would rise. So do pods that are not ready yet if it would
-//! rise.
+//! The result is the number of ready pods, multiplied by the ratio of their usage to the target.
+//!
+//! Pods without a reading make the change smaller. They count as fully used if the number of
+//! replicas would fall, and as idle if the number would rise. Pods that are not ready yet also
+//! count as idle if the number would rise.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -17,17 +18,20 @@ use skiff_api::pod::parse_quantity;
 use super::error::MetricError::{self, Unusable};
 use crate::framework::{meta, pods};
 
-/// Time after its start in which the CPU usage of a pod may come from its start.
+/// For this long after a pod has started, its CPU usage may be caused by its start-up and not by
+/// its work.
 const CPU_INITIALIZATION_PERIOD: Duration = Duration::from_secs(300);
-/// Time after its start in which a pod that is not ready has never been ready.
+/// If a pod's `Ready` condition last became false within this time after the pod started, the pod
+/// counts as never having been ready.
 const INITIAL_READINESS_DELAY: Duration = Duration::from_secs(30);
 
-/// Deviations from the target that change nothing, as parts of one.
+/// The deviations from a metric's target that cause no scaling. They are fractions of the target,
+/// so 0.1 means 10%.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Tolerance {
-    /// Below the target.
+    /// The tolerated deviation below the target.
     pub(super) down: f64,
-    /// Above the target.
+    /// The tolerated deviation above the target.
     pub(super) up: f64,
 }
 
@@ -37,55 +41,58 @@ impl Tolerance {
     }
 }
 
-/// The scaled object.
+/// The workload that an autoscaler scales, with the other inputs that all its metrics share.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct ScaledWorkload<'a> {
-    /// Its pods, ended ones too.
+    /// The workload's pods, including pods that have finished.
     pub(super) pods: &'a [Arc<Pod>],
-    /// `spec.replicas` of its scale.
+    /// The `spec.replicas` of the workload's `scale` subresource.
     pub(super) replicas: i32,
-    /// `status.replicas` of its scale.
+    /// The `status.replicas` of the workload's `scale` subresource.
     pub(super) observed_replicas: i32,
-    /// Deviations from a target that change nothing.
+    /// The deviations from a metric's target that cause no scaling.
     pub(super) tolerance: Tolerance,
     pub(super) now: Timestamp,
 }
 
-/// The usage of a pod.
+/// One measurement of a metric for one pod.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) struct Reading {
-    /// The usage in thousandths.
+    /// The measured value, in thousandths of the metric's unit.
     pub(super) value: i64,
-    /// When it was measured.
+    /// The time at which the value was measured.
     pub(super) measured_at: Timestamp,
-    /// The time before `at` over which it is the mean.
+    /// The value is the average over this period, which ends at `measured_at`.
     pub(super) window: Duration,
 }
 
-/// Readings by the name of their pod.
+/// The readings of one metric. The key is the name of the pod.
 pub(super) type ReadingsByPod = HashMap<String, Reading>;
 
-/// The target of a metric that is measured per pod, in thousandths.
+/// The target of a metric that is measured per pod. Amounts are in thousandths of the metric's
+/// unit.
 #[derive(Debug)]
 pub(super) enum PerPodTarget<'a> {
-    /// The mean usage.
+    /// The target is this average usage per pod.
     Average(i64),
-    /// The usage in percent of the pods' requests, and these by the pod's name.
+    /// The target is this percentage of the pods' resource requests. The map contains the request
+    /// of each pod, by the pod's name.
     Utilization(i32, HashMap<&'a str, i64>),
 }
 
-/// The usage of the pods that have a reading and are ready.
+/// The combined usage of the pods that are ready and have a reading.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) struct CombinedUsage {
-    /// Usage divided by the target.
+    /// The usage divided by the target. A ratio above 1 means that more replicas are needed.
     ratio: f64,
-    /// Usage in percent of the requests, if the target is.
+    /// The usage in percent of the pods' requests. It is `None` unless the target is a utilization.
     pub(super) percent: Option<i32>,
-    /// Mean usage in thousandths.
+    /// The average usage per pod, in thousandths of the metric's unit.
     pub(super) average: i64,
 }
 
 impl PerPodTarget<'_> {
+    /// Combines the usage of the pods in `usage_by_pod`, and compares the result with the target.
     fn compare_with_usage(
         &self,
         usage_by_pod: &BTreeMap<&str, i64>,
@@ -107,7 +114,8 @@ impl PerPodTarget<'_> {
         Ok(CombinedUsage { ratio, percent, average: average as i64 })
     }
 
-    /// The usage of a pod that needs no change.
+    /// Returns the usage that is assumed for a pod without a reading when the workload would
+    /// shrink. This is the target's average value, or at least 100% of the pod's request.
     fn assumed_full_usage(&self, pod: &str) -> i64 {
         match self {
             Self::Average(target_average) => *target_average,
@@ -120,16 +128,16 @@ impl PerPodTarget<'_> {
     }
 }
 
-/// The part that a pod plays in the computation.
+/// The category of a pod, which decides how the pod counts when the replicas are computed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum PodCategory {
-    /// Its reading counts.
+    /// The pod is ready, so its reading counts.
     Ready,
-    /// It is starting: its reading does not count.
+    /// The pod is still starting, so its reading does not count.
     Unready,
-    /// It has no reading.
+    /// The pod has no reading.
     Unmeasured,
-    /// It has failed or is being deleted.
+    /// The pod has failed or is terminating, so it is ignored.
     Ignored,
 }
 
@@ -154,7 +162,7 @@ fn categorize_pod(
     }
 }
 
-/// Whether the CPU usage may come from the pod's start rather than from its work.
+/// Returns whether the pod's CPU usage may be caused by its start-up and not by its work.
 fn may_be_startup_usage(pod: &Pod, reading: &Reading, now: Timestamp) -> bool {
     let Some(start_time) = pod.status.as_ref().and_then(|status| status.start_time.as_ref()) else {
         return true;
@@ -175,7 +183,8 @@ fn may_be_startup_usage(pod: &Pod, reading: &Reading, now: Timestamp) -> bool {
     is_unready && skiff_clock::later(started_at, INITIAL_READINESS_DELAY) > readiness_changed_at
 }
 
-/// The replicas for a metric that is measured per pod.
+/// Computes the number of replicas for a metric that is measured per pod. Returns this number and
+/// the combined usage of the ready pods.
 pub(super) fn replicas_for_per_pod_metric(
     workload: ScaledWorkload<'_>,
     readings: &ReadingsByPod,
@@ -239,7 +248,8 @@ pub(super) fn replicas_for_per_pod_metric(
     Ok((replicas, usage))
 }
 
-/// The replicas for a metric that is one number, whose target is a number as well.
+/// Computes the number of replicas for a metric that has a single value, if the target applies to
+/// this total value (target type `Value`).
 pub(super) fn replicas_for_value_target(
     workload: ScaledWorkload<'_>,
     value: i64,
@@ -259,8 +269,9 @@ pub(super) fn replicas_for_value_target(
     Ok(round_up(ratio * ready_pods as f64))
 }
 
-/// The replicas for a metric that is one number, whose target is a share per pod; and
-/// the present share.
+/// Computes the number of replicas for a metric that has a single value, if the target applies to
+/// each pod's share of the value (target type `AverageValue`). Returns the number of replicas and
+/// the current share per pod.
 pub(super) fn replicas_for_average_value_target(
     workload: ScaledWorkload<'_>,
     value: i64,
@@ -278,7 +289,8 @@ pub(super) fn replicas_for_average_value_target(
     (replicas, value_per_pod)
 }
 
-/// The requests of the pods, or of one container of each, in thousandths.
+/// Returns how much of `resource` each pod requests, in thousandths, by the pod's name. If
+/// `container` is given, only that container of each pod counts.
 pub(super) fn resource_requests_by_pod<'a>(
     pods: &'a [Arc<Pod>],
     resource: &str,
@@ -289,6 +301,8 @@ pub(super) fn resource_requests_by_pod<'a>(
         .collect()
 }
 
+/// Returns how much of `resource` the pod requests, in thousandths. If `container` is given, only
+/// that container counts.
 fn pod_resource_request(
     pod: &Pod,
     resource: &str,
@@ -344,7 +358,7 @@ fn pod_resource_request(
     Ok(total)
 }
 
-/// The next whole number; the greatest one if it does not fit.
+/// Rounds up to a whole number of replicas. A number that is too large becomes `i32::MAX`.
 fn round_up(replicas: f64) -> i32 {
     replicas.ceil() as i32
 }
@@ -359,7 +373,7 @@ mod tests {
 
     const TOLERANCE: Tolerance = Tolerance { down: 0.1, up: 0.1 };
 
-    /// A pod that requests 100m of CPU and has been ready since second 0.
+    /// Returns a pod that requests 100m of CPU and has been ready since second 0.
     fn ready_pod(name: &str) -> Pod {
         let mut pod = testing::ready_pod(name, at(0));
         pod.status.as_mut().unwrap().start_time = Some(meta::time(at(0)));
@@ -410,7 +424,8 @@ mod tests {
                 })
                 .collect()
         };
-        // Pods, readings in thousandths of a core, and the replicas for 50%.
+        // Each case has a name, the pods, their readings in thousandths of a core, and the expected
+        // replicas for a target utilization of 50%.
         let cases = [
             ("twice the target", pods(2, 0), vec![100, 100], 4),
             ("half the target", pods(4, 0), vec![25, 25, 25, 25], 2),

@@ -1,14 +1,15 @@
-//! CronJob controller: starts a Job whenever the schedule says so.
+//! The CronJob controller starts a Job at each time in a CronJob's schedule.
 //!
-//! Reads CronJobs and the Jobs they own. Writes Jobs, `CronJob.status` and the time at which
-//! a schedule changed.
+//! It reads CronJobs and the Jobs that they own. It writes Jobs, `CronJob.status`, and an
+//! annotation with the time at which a schedule changed.
 //!
-//! One timer per CronJob waits for its next run. No run is started twice, even if
-//! this process dies between any two writes: the Job's name contains the minute of
-//! its run, and a Job is deleted only after `status.lastScheduleTime` has recorded
-//! the run.
+//! Each CronJob has one timer that waits for the next run. No run is started twice, even if this
+//! process crashes between any two writes. Two rules guarantee this:
 //!
-//! As upstream, of several missed runs only the latest is made up for.
+//! - The name of a Job contains the minute of its run, so the API server rejects a duplicate.
+//! - A Job is deleted only after `status.lastScheduleTime` has recorded its run.
+//!
+//! If several runs were missed, only the latest run is started, as in Kubernetes.
 
 mod plan;
 
@@ -38,25 +39,27 @@ use crate::framework::queue::Queue;
 use crate::framework::runner::{Controller, Next};
 
 const COMPONENT: &str = "cronjob-controller";
-/// Annotation of a CronJob that keeps its entry of `Rescheduled` for the next leader. It goes
-/// after the next run, because tools such as Terraform report it as a difference.
+/// The annotation that stores when a CronJob's schedule changed, so that the next leader knows this
+/// time too. The annotation is removed after the next run, because tools such as Terraform report
+/// it as a difference.
 const SCHEDULE_CHANGED_AT_ANNOTATION: &str = "skiff.dev/schedule-changed-at";
 
+/// The CronJob controller.
 pub(crate) struct CronJobs {
     context: Context,
-    /// Writes to the CronJobs themselves.
+    /// This controller's writes to CronJobs that the cache does not show yet.
     cron_job_expectations: Expectations<Key>,
-    /// Writes to the jobs of each CronJob.
+    /// This controller's writes to the Jobs of each CronJob that the cache does not show yet.
     job_expectations: Expectations<Key>,
     schedule_change_times: ScheduleChangeTimes,
 }
 
-/// When a user last changed the schedule of each CronJob. Runs that the new schedule
-/// would have had before do not count as missed.
+/// The time at which a user last changed the schedule of each CronJob. Times of the new schedule
+/// that lie before the change do not count as missed runs.
 type ScheduleChangeTimes = Arc<Mutex<HashMap<Key, Timestamp>>>;
 
 impl CronJobs {
-    /// The controller and the queue that the caches feed.
+    /// Creates the controller and its work queue. Changes in the caches add keys to the queue.
     pub(crate) fn new(context: &Context) -> (Arc<Self>, Queue<Key>) {
         let queue = Queue::new();
         let caches = &context.caches;
@@ -70,7 +73,8 @@ impl CronJobs {
                 {
                     change_times.lock().insert(key.clone(), meta::now());
                 }
-                // `kubectl replace` drops the annotation.
+                // `kubectl replace` removes the annotation, so keep the annotation's time in
+                // memory.
                 (Some(old), Some(new), Some(key)) if annotated_schedule_change(new).is_none() => {
                     if let Some(changed_at) = annotated_schedule_change(old) {
                         change_times.lock().entry(key.clone()).or_insert(changed_at);
@@ -93,7 +97,8 @@ impl CronJobs {
         (Arc::new(controller), queue)
     }
 
-    /// The active jobs that the server has and the cache does not show yet.
+    /// Fetches the Jobs that `status.active` lists and that exist on the API server, but that the
+    /// cache does not show yet.
     async fn fetch_uncached_active_jobs(
         &self,
         key: &Key,
@@ -116,7 +121,8 @@ impl CronJobs {
         Ok(uncached_jobs)
     }
 
-    /// The job of this name, from the server.
+    /// Fetches a Job from the API server, bypassing the cache. Returns `None` if the Job does not
+    /// exist.
     async fn fetch_job(&self, key: &Key, name: &str) -> Result<Option<Job>, Error> {
         ignore_not_found(self.job_api(key).get(name).await)
             .doing(|| format!("get job {}/{name}", key.namespace))
@@ -126,8 +132,11 @@ impl CronJobs {
         self.context.api_in(&key.namespace)
     }
 
-    /// Creates the job of a run. Returns the job of the run, also if an earlier pass
-    /// created it; `None` if another object has taken its name.
+    /// Creates the Job for `run`, and returns this Job. If an earlier pass has already created the
+    /// Job, returns the existing Job.
+    ///
+    /// Returns `None` if another object has taken the Job's name, or if the namespace is
+    /// terminating.
     async fn ensure_job_for_run(
         &self,
         key: &Key,
@@ -184,6 +193,8 @@ impl CronJobs {
         Err(err).doing(|| format!("delete job {}/{name}", key.namespace))
     }
 
+    /// Writes the CronJob's status and the annotation with the time of its last schedule change,
+    /// unless both are already up to date.
     async fn write_status(
         &self,
         key: &Key,
@@ -251,7 +262,8 @@ impl Controller for CronJobs {
         for job in &plan.replaced {
             self.delete_job(key, &cron, job).await?;
         }
-        // The history is cleared even if the start fails: it may be what fills the quota.
+        // If the new Job cannot be created, keep the error for later. The old Jobs must still be
+        // deleted, because they may be what fills the quota.
         let mut start_result = Ok(());
         if let Some(run) = &plan.start {
             match self.ensure_job_for_run(key, &cron, run).await {
@@ -272,8 +284,10 @@ impl Controller for CronJobs {
     }
 }
 
-/// Whether the CronJob that started this job has recorded the run. Before that, the
-/// job must stay, or its run would start again.
+/// Returns whether the CronJob that started `job` has recorded the run in its status. Until then,
+/// the Job must not be deleted, because the CronJob would start the same run again.
+///
+/// Also returns `true` if the Job is not a scheduled run of an existing CronJob.
 pub(crate) fn is_run_recorded(cron_jobs: &Cache<CronJob>, job: &Job) -> bool {
     let Some(key) = meta::controller_key::<CronJob>(&job.metadata) else { return true };
     let cron = cron_jobs.get(&key);
@@ -283,6 +297,7 @@ pub(crate) fn is_run_recorded(cron_jobs: &Cache<CronJob>, job: &Job) -> bool {
     plan::last_recorded_run(&cron).is_some_and(|last_run| scheduled_at <= last_run)
 }
 
+/// Reads the time of the last schedule change from the CronJob's annotation.
 fn annotated_schedule_change(cron: &CronJob) -> Option<Timestamp> {
     meta::annotation(&cron.metadata, SCHEDULE_CHANGED_AT_ANNOTATION)?.parse().ok()
 }
@@ -298,7 +313,7 @@ mod tests {
     use super::*;
     use crate::testing::{self, typed};
 
-    /// A CronJob of 1970 that has never run.
+    /// Returns a CronJob that was created in 1970 and has never run.
     fn cron_job_with_schedule(schedule: &str) -> CronJob {
         let spec = json!({ "schedule": schedule, "failedJobsHistoryLimit": 0, "jobTemplate": {} });
         typed(json!({ "metadata": testing::meta("tick"), "spec": spec, "status": {} }))

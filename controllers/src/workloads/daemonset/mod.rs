@@ -1,9 +1,11 @@
-//! DaemonSet controller: runs one pod on every eligible node.
+//! The DaemonSet controller runs one pod on every eligible node.
 //!
-//! Reads DaemonSets, Nodes, pods and ControllerRevisions. Writes pods,
-//! ControllerRevisions and the sets' `status`, nothing else. The scheduler
-//! binds the pods; each is tied to its node by node affinity (`placement`).
-//! `plan` gives each node its pod, and `update` plans rolling updates.
+//! It reads DaemonSets, Nodes, pods and ControllerRevisions. It writes only pods,
+//! ControllerRevisions and the `status` of DaemonSets.
+//!
+//! The controller does not bind its pods. It pins each pod to a node with a node affinity (see
+//! `placement`), and the scheduler binds the pod. The module `plan` decides which pods each node
+//! needs, and `update` plans rolling updates.
 
 mod placement;
 mod plan;
@@ -38,26 +40,27 @@ use crate::workloads::revisions::{
 };
 
 const COMPONENT: &str = "daemonset-controller";
-/// Annotation in which the API server counts the templates of a set.
+/// The annotation in which the API server counts how many pod templates a DaemonSet has had.
 const TEMPLATE_GENERATION_ANNOTATION: &str = "deprecated.daemonset.template.generation";
-/// Longest time until a failed pod is replaced.
+/// The longest back-off before a failed pod is replaced.
 const MAX_BACK_OFF: Duration = Duration::from_secs(15 * 60);
 
-/// Uid and generation of a set, and a node: a new template or a new node starts
-/// without a back-off.
+/// The key of a failed pod's back-off: the DaemonSet's UID, its generation, and the node's name. A
+/// new template or a new node therefore starts without a back-off.
 type BackOffKey = (String, i64, String);
 
+/// The DaemonSet controller.
 pub(crate) struct DaemonSets {
     context: Context,
     pods: PodControl,
-    /// Writes to the sets themselves.
+    /// This controller's writes to DaemonSets that the cache does not show yet.
     daemon_set_expectations: Expectations<Key>,
     revisions: RevisionControl<DaemonSet>,
     failures: Mutex<PodFailures<BackOffKey>>,
 }
 
 impl DaemonSets {
-    /// The controller and the queue that the caches feed.
+    /// Creates the controller and its work queue. Changes in the caches add keys to the queue.
     pub(crate) fn new(context: &Context) -> (Arc<Self>, Queue<Key>) {
         let queue = Queue::new();
         let caches = &context.caches;
@@ -86,12 +89,13 @@ impl DaemonSets {
         (Arc::new(controller), queue)
     }
 
-    /// Key under which the failures of the set's pod on a node are counted.
+    /// Returns the key under which the failures of the DaemonSet's pod on `node` are counted.
     fn back_off_key(set: &DaemonSet, node: &str) -> BackOffKey {
         let generation = set.metadata.generation.unwrap_or(0);
         (meta::uid(&set.metadata).to_owned(), generation, node.to_owned())
     }
 
+    /// Deletes and creates the pods of `plan`. New pods get the template hash `hash`.
     async fn apply_plan(
         &self,
         key: &Key,
@@ -111,7 +115,7 @@ impl DaemonSets {
             .iter()
             .filter_map(|node| build_pod_for_node(key, set, hash, node))
             .collect();
-        // A failed deletion must not leave other nodes without a pod.
+        // Create the new pods even if a deletion failed, so that other nodes still get their pods.
         let create_result = pods.create(new_pods).await;
         delete_result.and(create_result)
     }
@@ -148,6 +152,7 @@ impl Controller for DaemonSets {
         };
         let uid = meta::uid(&set.metadata);
         let candidates = pods::owned_or_orphaned(&caches.pods, &key.namespace, uid);
+        // Wait until the caches show the writes of the previous pass.
         let wait = self.daemon_set_expectations.time_to_wait(key, daemon_set_revision, |_| false);
         let wait = wait.or_else(|| self.revisions.time_to_wait_for_cache(key));
         let wait = wait.or_else(|| {
@@ -158,6 +163,7 @@ impl Controller for DaemonSets {
         if let Some(wait) = wait {
             return Ok(Next::After(wait));
         }
+        // Adopt and release pods, so that the DaemonSet owns the pods that its selector matches.
         let Some(spec) = &set.spec else { return Ok(Next::OnChange) };
         let selector = meta::selector(&spec.selector)?;
         let is_terminating = meta::is_deleting(&set.metadata);
@@ -166,6 +172,7 @@ impl Controller for DaemonSets {
         if is_terminating {
             return Ok(Next::OnChange);
         }
+        // Make sure that the newest ControllerRevision contains the current pod template.
         let history = self.revisions.claim_revisions(key, &set, &selector).await?;
         let hash = match self.revisions.ensure_newest(key, &set, &history).await? {
             NewestRevision::Current(revision) => template_hash_of(&revision.metadata).to_owned(),
@@ -230,12 +237,13 @@ impl RevisionedWorkload for DaemonSet {
     }
 }
 
-/// The template hash that a pod or a revision carries.
+/// Returns the template hash in the labels of a pod or a ControllerRevision. The result is empty if
+/// the label is missing.
 fn template_hash_of(meta: &ObjectMeta) -> &str {
     meta::label(meta, REVISION_LABEL).unwrap_or_default()
 }
 
-/// The set's pod for one node.
+/// Builds the DaemonSet's pod for `node`. Returns `None` if the DaemonSet has no spec.
 fn build_pod_for_node(key: &Key, set: &DaemonSet, hash: &str, node: &str) -> Option<Pod> {
     let template = &set.spec.as_ref()?.template;
     let owner = meta::controller_reference(set);

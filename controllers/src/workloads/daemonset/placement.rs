@@ -1,4 +1,5 @@
-//! Selects the nodes for a DaemonSet's pods. Pure.
+//! Decides on which nodes a DaemonSet's pods run, and pins each pod to its node. This module does
+//! no I/O.
 
 use k8s_openapi::api::apps::v1::DaemonSet;
 use k8s_openapi::api::core::v1::{
@@ -11,18 +12,19 @@ use skiff_api::placement::{NODE_NAME_FIELD, NodeView, untolerated};
 use crate::framework::meta;
 use crate::framework::pods;
 
-/// Whether a DaemonSet has a pod on a node.
+/// Whether a DaemonSet should have a pod on a particular node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum NodeEligibility {
-    /// A pod runs there.
+    /// The node should run a pod of the DaemonSet.
     Eligible,
-    /// No new pod is created, but an existing one stays.
+    /// The node gets no new pod, but an existing pod is kept.
     KeepExistingPod,
-    /// An existing pod is deleted.
+    /// The node must not have a pod of the DaemonSet, so an existing pod is deleted.
     Ineligible,
 }
 
-/// Whether the set's pods belong on the node.
+/// Decides whether the DaemonSet's pod belongs on `node`, based on the node's name, labels and
+/// taints.
 pub(crate) fn node_eligibility(set: &DaemonSet, node: &Node) -> NodeEligibility {
     let default_spec = PodSpec::default();
     let spec =
@@ -47,8 +49,10 @@ pub(crate) fn node_eligibility(set: &DaemonSet, node: &Node) -> NodeEligibility 
     }
 }
 
-/// The template's tolerations and those of every daemon: it stays on an unhealthy
-/// node, which may need it most, and runs on a cordoned one.
+/// Returns the tolerations of the pod template, plus the tolerations that every daemon pod gets.
+///
+/// With these tolerations, a daemon pod keeps running on an unhealthy node, which may need the
+/// daemon most. The pod also runs on a cordoned node.
 fn daemon_pod_tolerations(spec: &PodSpec) -> Vec<Toleration> {
     let always_tolerated = [
         ("node.kubernetes.io/not-ready", "NoExecute"),
@@ -81,8 +85,11 @@ fn daemon_pod_tolerations(spec: &PodSpec) -> Vec<Toleration> {
     tolerations
 }
 
-/// Ties a pod to one node by node affinity, so that the scheduler binds it there.
-/// This replaces the node requirements of its affinity, which `wanted` has checked.
+/// Pins a pod to `node` with a required node affinity, so that the scheduler binds the pod there.
+/// Also adds the tolerations of a daemon pod.
+///
+/// This replaces the template's required node affinity, which `node_eligibility` has already
+/// checked.
 pub(crate) fn pin_to_node(spec: &mut PodSpec, node: &str) {
     spec.tolerations = Some(daemon_pod_tolerations(spec));
     let affinity: &mut Affinity = spec.affinity.get_or_insert_default();
@@ -99,7 +106,8 @@ pub(crate) fn pin_to_node(spec: &mut PodSpec, node: &str) {
     });
 }
 
-/// The node that a daemon pod is bound or pinned to.
+/// Returns the name of the node to which a daemon pod is bound. If the pod is not bound yet,
+/// returns the node to which it is pinned.
 pub(crate) fn target_node_name(pod: &Pod) -> Option<&str> {
     let bound_node = pods::node_name(pod);
     if !bound_node.is_empty() {

@@ -1,4 +1,4 @@
-//! Plans the pods of a DaemonSet node by node, and its status. Pure.
+//! Plans the pods of a DaemonSet node by node, and computes its status. This module does no I/O.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,18 +14,22 @@ use super::update::{NodeUpdateState, allows_surge, plan_rolling_update};
 use crate::framework::meta;
 use crate::framework::pods::{self, Availability};
 
-/// The pods to create and delete.
+/// The pods that one pass creates and deletes for a DaemonSet.
 #[derive(Debug, Default, PartialEq)]
 pub(super) struct DaemonSetPlan {
-    /// Nodes that need a pod.
+    /// The names of the nodes on which a pod is created.
     pub(super) create: Vec<String>,
     pub(super) delete: Vec<Arc<Pod>>,
-    /// Nodes whose failed pod is deleted.
+    /// The names of the nodes whose failed pod is deleted, so that a later pass can replace the
+    /// pod.
     pub(super) retried_nodes: Vec<String>,
 }
 
-/// Compares the eligible nodes with the observed pods. `remaining_back_off` returns the remaining
-/// back-off of a pod that failed on a node.
+/// Compares the eligible nodes with the `observed` pods. Returns the plan, the DaemonSet's new
+/// status, and the time until another pass is needed even if nothing changes.
+///
+/// `hash` is the hash of the current pod template. `remaining_back_off` returns the time until the
+/// failed pod on a node may be replaced.
 pub(super) fn plan_pods_and_status(
     set: &DaemonSet,
     nodes: &[Arc<Node>],
@@ -99,7 +103,8 @@ pub(super) fn plan_pods_and_status(
     (plan, status, timers.into_iter().min())
 }
 
-/// The pods of each node: bound ones first, then the oldest. Deleted pods count until they end.
+/// Groups the pods by their node. In each group, bound pods come first, and older pods come before
+/// newer pods. A terminating pod is included until it has finished.
 fn group_pods_by_node(observed: &[Arc<Pod>]) -> BTreeMap<&str, Vec<&Arc<Pod>>> {
     let mut sorted: Vec<_> = observed.iter().collect();
     sorted.retain(|pod| !(meta::is_deleting(&pod.metadata) && pods::is_terminal(pod)));
@@ -115,10 +120,11 @@ fn group_pods_by_node(observed: &[Arc<Pod>]) -> BTreeMap<&str, Vec<&Arc<Pod>>> {
     by_node
 }
 
-/// The input that is the same for all nodes.
+/// Plans the pods of single nodes. Its fields are the inputs that are the same for all nodes.
 struct NodePlanner<'a> {
-    /// Hash of the current template.
+    /// The hash of the DaemonSet's current pod template.
     current_hash: &'a str,
+    /// Whether a node may have an old pod and a new pod at the same time.
     allows_surge: bool,
     min_ready: Duration,
     now: Timestamp,
@@ -133,7 +139,8 @@ impl NodePlanner<'_> {
         template_hash_of(&pod.metadata) == self.current_hash
     }
 
-    /// Adds an eligible node with its first pod to the status.
+    /// Counts an eligible node in the DaemonSet's status. `pod` is the node's first pod, if the
+    /// node has a pod.
     fn add_node_to_status(&self, status: &mut DaemonSetStatus, pod: Option<&Arc<Pod>>) {
         status.desired_number_scheduled += 1;
         status.current_number_scheduled += i32::from(pod.is_some());
@@ -148,7 +155,8 @@ impl NodePlanner<'_> {
         }
     }
 
-    /// Leaves a node one live pod, or with a surge an old and a new one.
+    /// Plans the writes that leave `node` with one active pod. During a surge, the node may keep
+    /// one old pod and one new pod. Returns the node's state, which the rolling update needs.
     fn plan_node<'a>(
         &self,
         plan: &mut DaemonSetPlan,
@@ -167,8 +175,8 @@ impl NodePlanner<'_> {
                 *slot = Some((pod, self.availability(pod)));
             }
         }
-        // Two daemons would compete for ports and files, so only a surge starts a pod
-        // beside a terminating one.
+        // Two daemons on one node would compete for ports and files. So a new pod starts next to a
+        // terminating pod only if the DaemonSet allows a surge.
         let has_room_for_new_pod =
             node_pods.iter().all(|pod| self.allows_surge && !pods::is_terminal(pod));
         let is_eligible = eligibility == NodeEligibility::Eligible;

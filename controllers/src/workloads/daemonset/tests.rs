@@ -1,4 +1,4 @@
-//! Tables over nodes and pods.
+//! Table-driven tests of the DaemonSet plans, for different combinations of nodes and pods.
 
 use k8s_openapi::api::apps::v1::{DaemonSetSpec, DaemonSetUpdateStrategy, RollingUpdateDaemonSet};
 use k8s_openapi::api::core::v1::Taint;
@@ -33,7 +33,8 @@ fn daemon_set_with_surge() -> DaemonSet {
     set
 }
 
-/// The plan in short: `+node-1` creates, `-log-1` deletes.
+/// Returns the plan as a short text: `+node-1` creates a pod on `node-1`, and `-log-1` deletes the
+/// pod `log-1`.
 fn plan_summary(set: &DaemonSet, nodes: &[Arc<Node>], observed: [Pod; 2]) -> String {
     let (plan, _, _) =
         plan_pods_and_status(set, nodes, &observed.map(Arc::new), "new", |_| None, at(100));

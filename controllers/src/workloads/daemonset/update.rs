@@ -1,13 +1,15 @@
-//! Rolling updates: chooses the nodes whose outdated pod is replaced now. Pure.
+//! Plans the rolling update of a DaemonSet, by choosing the nodes whose outdated pod is replaced
+//! now. This module does no I/O.
 //!
-//! Without `maxSurge` an old pod is deleted, and the next pass creates the new one. With it
-//! the new pod is created beside the old one, which goes when the new one is available. Old
-//! pods that do not serve need no permission.
+//! Without `maxSurge`, the old pod is deleted first, and a later pass creates the new pod. With
+//! `maxSurge`, the new pod is created next to the old pod, and the old pod is deleted when the new
+//! pod is available. Old pods that are not available are replaced regardless of these limits.
 //!
-//! Tainted nodes lose their old pods and get no new ones. The status leaves them out, but
-//! they count against the limits: the update may be what took them down.
+//! On a node with an untolerated taint, the old pod is deleted and no new pod is created. The
+//! status does not count such a node as desired. However, the node counts against the limits,
+//! because the update may be what broke the node.
 //!
-//! Unlike in Kubernetes, only the label `controller-revision-hash` marks a pod as updated.
+//! Unlike in Kubernetes, only the label `controller-revision-hash` shows that a pod is updated.
 
 use std::sync::Arc;
 
@@ -19,16 +21,19 @@ use super::plan::DaemonSetPlan;
 use crate::framework::pods::Availability::{self, Available, Unready};
 use crate::workloads::deployment::{Rounding, resolve_int_or_percent};
 
-/// A node that has a pod of the set, or should have one.
+/// The state of one node during a rolling update. The node has a pod of the DaemonSet, or should
+/// have such a pod.
 pub(super) struct NodeUpdateState<'a> {
     pub(super) node: &'a str,
-    /// Whether it gets new pods.
+    /// Whether the DaemonSet may create new pods on this node.
     pub(super) is_eligible: bool,
-    /// Whether no pod has to go before another one is created.
+    /// Whether a new pod can be created on this node without first waiting for another pod to be
+    /// deleted.
     pub(super) has_room_for_new_pod: bool,
-    /// Its live pod of an earlier template.
+    /// The node's active pod that has an earlier template, and the availability of this pod.
     pub(super) old_pod: Option<(&'a Arc<Pod>, Availability)>,
-    /// The state of its live pod of the current template.
+    /// The availability of the node's active pod that has the current template, if there is such a
+    /// pod.
     pub(super) new_pod_availability: Option<Availability>,
 }
 
@@ -38,12 +43,13 @@ impl NodeUpdateState<'_> {
     }
 }
 
-/// Whether a node may have an old and a new pod at once.
+/// Returns whether the update strategy lets a node have an old pod and a new pod at the same time.
 pub(super) fn allows_surge(set: &DaemonSet) -> bool {
     rolling_update_limits(set, 1).is_some_and(|(_, surge)| surge > 0)
 }
 
-/// Adds the next steps of the update to `plan`.
+/// Adds the next steps of the rolling update to `plan`. `desired` is the number of nodes that
+/// should run a pod.
 pub(super) fn plan_rolling_update(
     plan: &mut DaemonSetPlan,
     set: &DaemonSet,
@@ -61,6 +67,8 @@ pub(super) fn plan_rolling_update(
     }
 }
 
+/// Deletes all old pods that are unavailable, and as many available old pods as `max_unavailable`
+/// allows.
 fn plan_update_without_surge(
     plan: &mut DaemonSetPlan,
     max_unavailable: usize,
@@ -75,6 +83,8 @@ fn plan_update_without_surge(
     plan.delete.extend(to_delete.map(|(pod, _)| Arc::clone(pod)));
 }
 
+/// Creates new pods next to old pods as far as `max_surge` allows, and deletes the old pods that
+/// are no longer needed.
 fn plan_update_with_surge(
     plan: &mut DaemonSetPlan,
     max_surge: usize,
@@ -117,7 +127,8 @@ fn plan_update_with_surge(
     plan.delete.extend(pods_on_tainted_nodes.into_iter().skip(unavailable_nodes));
 }
 
-/// `maxUnavailable` and `maxSurge` for this many nodes; `None` if users replace the pods.
+/// Returns `maxUnavailable` and `maxSurge` as numbers, for a DaemonSet that should run on `desired`
+/// nodes. Returns `None` if the update strategy is `OnDelete`.
 fn rolling_update_limits(set: &DaemonSet, desired: i32) -> Option<(i32, i32)> {
     let strategy = set.spec.as_ref().and_then(|spec| spec.update_strategy.as_ref());
     if strategy.and_then(|strategy| strategy.type_.as_deref()) == Some("OnDelete") {

@@ -1,4 +1,4 @@
-//! Deployments and ReplicaSets for the table tests.
+//! Builds Deployments and ReplicaSets for the tests of the Deployment controller.
 
 use std::sync::Arc;
 
@@ -11,12 +11,12 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
 use crate::testing;
 
-/// A Deployment with a surge of one and none unavailable.
+/// Builds a Deployment with a rolling update, in which `maxSurge` is 1 and `maxUnavailable` is 0.
 pub(crate) fn deployment(replicas: i32, image: &str) -> Deployment {
     rolling_deployment(replicas, image, IntOrString::Int(1), IntOrString::Int(0))
 }
 
-/// A Deployment that rolls within these bounds.
+/// Builds a Deployment whose rolling update has the given `maxSurge` and `maxUnavailable`.
 pub(crate) fn rolling_deployment(
     replicas: i32,
     image: &str,
@@ -49,7 +49,8 @@ pub(crate) fn deployment_with_strategy(replicas: i32, image: &str, strategy: &st
     }
 }
 
-/// A set of `size` pods from `image`, `available` of them available.
+/// Builds a ReplicaSet that has `size` pods with this `image`. `available` is the number of these
+/// pods that are available.
 pub(crate) fn replica_set(image: &str, size: i32, available: i32) -> Arc<ReplicaSet> {
     Arc::new(ReplicaSet {
         metadata: ObjectMeta {

@@ -1,15 +1,21 @@
-//! Deployment controller: rolls pods from one template to the next through
-//! ReplicaSets, one per template.
+//! The Deployment controller, which replaces an application's pods when the pod template changes.
 //!
-//! Reads Deployments, the ReplicaSets they own and, for `Recreate`, the pods
-//! of those. Writes ReplicaSets, the Deployment's `status` and its
-//! `deployment.kubernetes.io/revision` annotation, nothing else.
+//! A ReplicaSet keeps a number of identical pods running, but it cannot update them. A Deployment
+//! therefore has one ReplicaSet for each version of its pod template. The *new* ReplicaSet has the
+//! current template, and all other ReplicaSets are *old*. A rollout scales the new ReplicaSet up
+//! and the old ReplicaSets down.
 //!
-//! One pass takes one step (`rollout`): it creates or resizes sets, and the
-//! events of those sets queue the next pass. Only a pass without a step writes
-//! the status, so it never reports a state that is about to change. A pass waits
-//! until the cache shows the writes of the last pass: sizes computed from an older
-//! state could add up to more than the surge.
+//! Each pass takes one step of the rollout, which the module `rollout` plans. The step creates or
+//! resizes ReplicaSets, and the watch events for these ReplicaSets trigger the next pass. A pass
+//! that resizes ReplicaSets does not write the Deployment's status, because that status would
+//! describe a state that is about to change.
+//!
+//! A pass first waits until the caches show the writes of the last pass. Sizes that are computed
+//! from a stale cache could add up to more pods than `maxSurge` allows.
+//!
+//! The controller reads Deployments and their ReplicaSets. For the strategy `Recreate`, it also
+//! reads the pods of these ReplicaSets. It writes only ReplicaSets, the Deployment's `status`, and
+//! the Deployment's annotation `deployment.kubernetes.io/revision`.
 
 mod plan_status;
 mod revision;

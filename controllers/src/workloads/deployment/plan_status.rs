@@ -1,9 +1,14 @@
-//! Deployment status: counts and the conditions that `kubectl rollout status` and
-//! `kubectl wait` read.
+//! Computes the status of a Deployment from the Deployment's ReplicaSets.
 //!
-//! `Available` reports whether enough pods serve, `Progressing` whether the rollout
-//! advances. Each progress renews its `lastUpdateTime`; when that is older than
-//! `progressDeadlineSeconds`, the rollout has stalled.
+//! Users want to know whether a rollout is complete, still advancing or stuck. Commands such as
+//! `kubectl rollout status` and `kubectl wait` find this out from the status, which contains counts
+//! of pods and three conditions:
+//!
+//! - `Available` reports whether enough pods are available.
+//! - `Progressing` reports whether the rollout advances. Whenever the rollout makes progress, the
+//!   condition's `lastUpdateTime` is renewed. If this time is older than `progressDeadlineSeconds`,
+//!   the rollout has stalled.
+//! - `ReplicaFailure` reports that a ReplicaSet cannot create or delete pods.
 
 use std::time::Duration;
 
@@ -363,6 +368,7 @@ mod tests {
     use crate::testing::{at, typed};
     use crate::workloads::deployment::fixtures::{deployment, replica_set};
 
+    /// Returns the status and the reason of the `Progressing` condition.
     fn progressing_status_and_reason(status: &DeploymentStatus) -> (&str, &str) {
         let conditions = status.conditions.as_ref().unwrap();
         let condition = conditions.iter().find(|condition| condition.type_ == PROGRESSING).unwrap();

@@ -1,10 +1,14 @@
-//! Revisions of a Deployment: one ReplicaSet for its current template and one for
-//! each earlier template, numbered by annotation.
+//! Keeps the revision history of a Deployment in the Deployment's ReplicaSets.
 //!
-//! `kubectl rollout history` lists the ReplicaSets by their
-//! `deployment.kubernetes.io/revision`, and `rollout undo` copies the template
-//! of one of them back into the Deployment. A rollback needs no code of its own: an
-//! earlier template finds its old ReplicaSet, which then takes the next revision.
+//! A user must be able to return to an earlier version of an application. A Deployment therefore
+//! keeps one ReplicaSet for its current pod template, and one for each earlier template. The
+//! annotation `deployment.kubernetes.io/revision` numbers these ReplicaSets. This number is
+//! unrelated to the revision of the store.
+//!
+//! `kubectl rollout history` lists the ReplicaSets by their revision numbers.
+//! `kubectl rollout undo` copies the template of one ReplicaSet back into the Deployment. A
+//! rollback needs no special code in the controller. The old ReplicaSet now has the Deployment's
+//! template, so it counts as the new ReplicaSet again and gets the next revision number.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -21,19 +25,26 @@ use super::spec::{self, desired_pod_count, max_total_pod_count, replica_set_size
 use crate::framework::error::Error;
 use crate::framework::meta;
 
-/// Label that tells the pods of one ReplicaSet from those of its siblings.
+/// The label with the hash of the pod template. It distinguishes the pods of one ReplicaSet from
+/// the pods of the Deployment's other ReplicaSets.
 pub(crate) const HASH_LABEL: &str = "pod-template-hash";
-/// Annotation: position in the Deployment's history.
+/// The annotation with a ReplicaSet's revision number, which is its position in the Deployment's
+/// history.
 pub(crate) const REVISION: &str = "deployment.kubernetes.io/revision";
-/// Annotation: earlier positions of a ReplicaSet that came back.
+/// The annotation that lists the earlier revision numbers of a ReplicaSet that a rollback has
+/// reused.
 const REVISION_HISTORY: &str = "deployment.kubernetes.io/revision-history";
-/// Length limit of that annotation; the oldest positions go first.
+/// The maximum length of the annotation [`REVISION_HISTORY`]. If the annotation gets longer, its
+/// oldest revision numbers are removed.
 const MAX_HISTORY_BYTES: usize = 2000;
-/// Annotation: `spec.replicas` of the Deployment when the set was sized.
+/// The annotation that records the Deployment's `spec.replicas` at the time when the ReplicaSet was
+/// created or last resized.
 const DESIRED_REPLICAS: &str = "deployment.kubernetes.io/desired-replicas";
-/// Annotation: the same plus the surge.
+/// The annotation that records the Deployment's `spec.replicas` plus `maxSurge` at the time when
+/// the ReplicaSet was created or last resized.
 const MAX_REPLICAS: &str = "deployment.kubernetes.io/max-replicas";
-/// Annotations that concern the Deployment itself, not its template.
+/// The annotations that are not copied from a Deployment to its ReplicaSets, because they do not
+/// describe the pod template.
 const ANNOTATIONS_NOT_COPIED: [&str; 6] = [
     "kubectl.kubernetes.io/last-applied-configuration",
     REVISION,
@@ -42,24 +53,24 @@ const ANNOTATIONS_NOT_COPIED: [&str; 6] = [
     MAX_REPLICAS,
     "deprecated.deployment.rollback.to",
 ];
-/// Letters and digits that cannot spell words.
+/// The characters of a template hash. There are no vowels, so that a hash cannot spell a word.
 const HASH_ALPHABET: &[u8; 27] = b"bcdfghjklmnpqrstvwxz2456789";
 /// The number of characters in a template hash.
 const HASH_LENGTH: usize = 10;
 
-/// The ReplicaSets of a Deployment, sorted by role.
+/// The ReplicaSets that a Deployment owns, divided into the new ReplicaSet and the old ReplicaSets.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(crate) struct OwnedReplicaSets {
-    /// The one with the Deployment's current template.
+    /// The ReplicaSet with the Deployment's current pod template, or `None` if it does not exist
+    /// yet.
     pub(crate) new: Option<Arc<ReplicaSet>>,
-    /// All others, oldest first.
+    /// The Deployment's other ReplicaSets, oldest first.
     pub(crate) old: Vec<Arc<ReplicaSet>>,
 }
 
 impl OwnedReplicaSets {
-    /// Sorts the sets that a Deployment owns. If several have its template, the one
-    /// with the highest revision is the new one, then the oldest, so that all passes
-    /// agree.
+    /// Divides the ReplicaSets that a Deployment owns into the new ReplicaSet and the old
+    /// ReplicaSets.
     pub(crate) fn classify(deployment: &Deployment, mut owned: Vec<Arc<ReplicaSet>>) -> Self {
         owned.sort_by(|left, right| {
             creation_time_and_name(left).cmp(&creation_time_and_name(right))
@@ -153,8 +164,10 @@ fn comparable_metadata(template: &PodTemplateSpec) -> ObjectMeta {
     }
 }
 
-/// The template's hash. It depends neither on the build or the machine nor on
-/// whether empty values are written out. Each `collision_count` gives another one.
+/// Computes a short hash of a pod template, for use in names and labels.
+///
+/// The hash is the same in every build and on every machine. It also does not depend on whether the
+/// template contains or omits empty values. Each `collision_count` gives a different hash.
 pub(crate) fn template_hash(
     template: &PodTemplateSpec,
     collision_count: Option<i32>,
@@ -186,7 +199,8 @@ pub(crate) fn template_hash(
     Ok(digest.iter().take(HASH_LENGTH).map(to_character).collect())
 }
 
-/// The ReplicaSet for a Deployment's current template.
+/// Builds the ReplicaSet for the Deployment's current `template`, with `size` replicas and the
+/// revision number `revision`.
 pub(crate) fn build_replica_set(
     deployment: &Deployment,
     template: &PodTemplateSpec,
@@ -231,20 +245,20 @@ pub(crate) fn build_replica_set(
     })
 }
 
-/// Revision of the new set: one above all others.
+/// Returns the revision number for the new ReplicaSet, which is one above the highest number of the
+/// old ReplicaSets.
 pub(crate) fn next_revision(replica_sets: &OwnedReplicaSets) -> i64 {
     let old_revisions = replica_sets.old.iter().map(|old| revision_of(&old.metadata));
     old_revisions.max().unwrap_or(0) + 1
 }
 
-/// The revision an object carries, 0 without one.
+/// Returns the revision number in an object's annotation, or 0 if the object has no valid number.
 pub(crate) fn revision_of(meta: &ObjectMeta) -> i64 {
     meta::annotation(meta, REVISION).and_then(|revision| revision.parse().ok()).unwrap_or(0)
 }
 
-/// Annotations of the new set: the Deployment's, so that its
-/// `kubernetes.io/change-cause` shows in the history, its revision, and those that
-/// it has already.
+/// Returns the annotations that the new ReplicaSet should have. The ReplicaSet keeps its existing
+/// annotations, gets those of the Deployment, and gets a revision number of at least `revision`.
 pub(crate) fn desired_annotations(
     deployment: &Deployment,
     replica_set: &ReplicaSet,
@@ -294,7 +308,9 @@ fn annotations_to_copy(deployment: &Deployment) -> BTreeMap<String, String> {
         .collect()
 }
 
-/// The annotations that record the Deployment's size when a set was sized.
+/// Returns the two annotations that record the Deployment's current size on a ReplicaSet. A later
+/// pass compares these annotations with the Deployment, to find out whether the Deployment was
+/// scaled.
 pub(crate) fn size_annotations(deployment: &Deployment) -> [(String, String); 2] {
     [
         (DESIRED_REPLICAS.into(), desired_pod_count(deployment).to_string()),
@@ -302,12 +318,15 @@ pub(crate) fn size_annotations(deployment: &Deployment) -> [(String, String); 2]
     ]
 }
 
-/// The Deployment's size when `replica_set` was sized.
+/// Returns the `spec.replicas` that the Deployment had when the ReplicaSet was created or last
+/// resized. Returns `None` if the ReplicaSet has no valid annotation with this number.
 pub(crate) fn annotated_desired_replicas(replica_set: &ReplicaSet) -> Option<i32> {
     meta::annotation(&replica_set.metadata, DESIRED_REPLICAS)?.parse().ok()
 }
 
-/// The same plus the surge.
+/// Returns the `spec.replicas` plus `maxSurge` that the Deployment had when the ReplicaSet was
+/// created or last resized. Returns `None` if the ReplicaSet has no valid annotation with this
+/// number.
 pub(crate) fn annotated_max_replicas(replica_set: &ReplicaSet) -> Option<i32> {
     meta::annotation(&replica_set.metadata, MAX_REPLICAS)?.parse().ok()
 }
@@ -346,8 +365,9 @@ mod tests {
         assert_eq!(sets.old.len(), 2);
     }
 
-    /// A template that writes out the empty values that Go programs omit, as some
-    /// clients and earlier releases do, with a memory limit in any unit.
+    /// Builds a pod template that contains empty values which Go programs would omit. Some clients
+    /// and earlier releases of Skiff write such templates. `memory` is the memory limit, in any
+    /// unit.
     fn template_with_empty_values(image: &str, memory: &str) -> PodTemplateSpec {
         let mut template = testing::template(image);
         let spec = template.spec.get_or_insert_default();
@@ -378,8 +398,9 @@ mod tests {
         let sets =
             OwnedReplicaSets::classify(&deployment, vec![Arc::clone(&other), Arc::clone(&stored)]);
         assert_eq!(sets.new.as_ref(), Some(&stored));
-        // An earlier release stored the two spellings as two templates. The set
-        // whose pods run stays the new one.
+        // An earlier release may have created two ReplicaSets for two spellings of the same
+        // template. The ReplicaSet with the higher revision number runs the pods, so it must stay
+        // the new ReplicaSet.
         let retired = with_template(&lean, 1);
         let sets = OwnedReplicaSets::classify(&deployment, vec![retired, Arc::clone(&stored)]);
         assert_eq!(sets.new.as_ref(), Some(&stored));

@@ -1,4 +1,8 @@
-//! Numbers from a Deployment's spec: replicas, surge, unavailable pods, deadline.
+//! Reads the numbers that a rollout needs from Deployments and ReplicaSets.
+//!
+//! Most of these fields are optional, and `maxSurge` and `maxUnavailable` can be percentages. The
+//! functions in this file apply the defaults and convert the percentages, so that the rest of the
+//! controller can work with plain numbers of pods.
 
 use std::time::Duration;
 
@@ -6,16 +10,18 @@ use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
 use k8s_openapi::api::core::v1::PodTemplateSpec;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
-/// Number of pods that the Deployment wants.
+/// Returns the Deployment's `spec.replicas`, which is 1 by default.
 pub(crate) fn desired_pod_count(deployment: &Deployment) -> i32 {
     deployment.spec.as_ref().and_then(|spec| spec.replicas).unwrap_or(1)
 }
 
+/// Returns the Deployment's current pod template.
 pub(crate) fn template(deployment: &Deployment) -> Option<&PodTemplateSpec> {
     deployment.spec.as_ref().map(|spec| &spec.template)
 }
 
-/// Time for which a pod must be ready to be available.
+/// Returns how many seconds a pod must be ready before it counts as available. Zero is returned as
+/// `None`.
 pub(crate) fn min_ready_seconds(deployment: &Deployment) -> Option<i32> {
     deployment.spec.as_ref().and_then(|spec| spec.min_ready_seconds).filter(|seconds| *seconds != 0)
 }
@@ -30,13 +36,15 @@ pub(crate) fn is_paused(deployment: &Deployment) -> bool {
     deployment.spec.as_ref().and_then(|spec| spec.paused).unwrap_or(false)
 }
 
-/// Whether all old pods must be gone before new ones come.
+/// Returns true if the Deployment has the strategy `Recreate`, in which all old pods must stop
+/// before new pods are created.
 pub(crate) fn uses_recreate_strategy(deployment: &Deployment) -> bool {
     let strategy = deployment.spec.as_ref().and_then(|spec| spec.strategy.as_ref());
     strategy.and_then(|strategy| strategy.type_.as_deref()) == Some("Recreate")
 }
 
-/// Longest time that a rollout may take without progress; `None` is no limit.
+/// Returns how long a rollout may go without progress before it counts as stalled. `None` means
+/// that there is no limit.
 pub(crate) fn progress_deadline(deployment: &Deployment) -> Option<Duration> {
     let seconds = deployment.spec.as_ref()?.progress_deadline_seconds?;
     // In Kubernetes, the largest possible value means that there is no deadline.
@@ -96,17 +104,18 @@ fn rolling_update_limits(deployment: &Deployment) -> RollingUpdateLimits {
     RollingUpdateLimits { surge, unavailable }
 }
 
-/// Rounding of a percentage of pods.
+/// The direction in which a percentage is rounded to a whole number of pods.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Rounding {
-    /// To more pods.
+    /// Round up to the next whole number of pods.
     Up,
-    /// To fewer pods.
+    /// Round down to the previous whole number of pods.
     Down,
 }
 
-/// An absolute number, or a percentage `total` a number of pods. Validation rejects
-/// everything else; an unreadable value counts as zero.
+/// Converts `value` to a number of pods. The value is either a number, or a percentage of `total`,
+/// such as `25%`. The API server's validation rejects any other text, and here such a text counts
+/// as zero.
 pub(crate) fn resolve_int_or_percent(value: &IntOrString, total: i32, rounding: Rounding) -> i32 {
     match value {
         IntOrString::Int(number) => *number,
@@ -123,17 +132,18 @@ pub(crate) fn resolve_int_or_percent(value: &IntOrString, total: i32, rounding: 
     }
 }
 
-/// The saturating sum of numbers of pods.
+/// Adds up numbers of pods. The sum stops at the limits of `i32` instead of overflowing.
 pub(crate) fn saturating_sum(numbers: impl Iterator<Item = i32>) -> i32 {
     numbers.fold(0, i32::saturating_add)
 }
 
-/// Number of pods in a set's spec.
+/// Returns the ReplicaSet's *size*, which is the number of pods that its `spec.replicas` requests.
 pub(crate) fn replica_set_size(replica_set: &ReplicaSet) -> i32 {
     replica_set.spec.as_ref().and_then(|spec| spec.replicas).unwrap_or(1)
 }
 
-/// Number of pods that a set has.
+/// Returns the number of pods that the ReplicaSet has according to its status. Terminating and
+/// finished pods do not count.
 pub(crate) fn live_pod_count(replica_set: &ReplicaSet) -> i32 {
     replica_set.status.as_ref().map_or(0, |status| status.replicas)
 }
@@ -153,8 +163,11 @@ pub(crate) fn available_pod_count(replica_set: &ReplicaSet) -> i32 {
     replica_set.status.as_ref().and_then(|status| status.available_replicas).unwrap_or(0)
 }
 
-/// Number of available pods that will stay: after a resize the status is old, and
-/// the pods beyond the new size are about to be deleted.
+/// Returns the number of *serving* pods, which are the available pods that the ReplicaSet will
+/// keep.
+///
+/// Just after a ReplicaSet is scaled down, its status still counts the pods that are about to be
+/// deleted. The result is therefore never larger than the ReplicaSet's size.
 pub(crate) fn serving_pod_count(replica_set: &ReplicaSet) -> i32 {
     available_pod_count(replica_set).min(replica_set_size(replica_set))
 }

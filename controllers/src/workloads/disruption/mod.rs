@@ -1,13 +1,14 @@
-//! Disruption controller: computes how many pods of a PodDisruptionBudget may be
-//! evicted now.
+//! The disruption controller computes how many pods of a PodDisruptionBudget may be evicted now.
 //!
-//! Reads PodDisruptionBudgets, pods, and the workloads that own the pods. Writes the
-//! budgets' `status`, nothing else. The eviction subresource of pods decrements
-//! `disruptionsAllowed` and adds the pod to `disruptedPods`. This controller removes
-//! the entry when the pod is being deleted, or after two minutes without a deletion.
+//! It reads PodDisruptionBudgets, pods, and the workloads that own the pods. It writes only the
+//! `status` of the budgets.
 //!
-//! `maxUnavailable` and percentages refer to the pods that the workloads want (`replicas`).
-//! While that number is unknown, the budget allows no eviction.
+//! When a pod is evicted through its `eviction` subresource, the API server decrements
+//! `disruptionsAllowed` and adds the pod to `disruptedPods`. This controller removes that entry
+//! when the pod is terminating, or if the pod was not deleted within two minutes.
+//!
+//! `maxUnavailable` and percentages refer to the desired `replicas` of the workloads. While that
+//! number is unknown, the budget allows no eviction.
 
 mod replicas;
 mod stale;
@@ -45,18 +46,20 @@ use crate::workloads::scale::ScaleClient;
 
 const COMPONENT: &str = "disruption-controller";
 
-/// Time after an eviction in which the pod's deletion has to begin.
+/// After an eviction, the deletion of the pod must begin within this time. Otherwise, the eviction
+/// counts as abandoned.
 const DELETION_TIMEOUT: Duration = Duration::from_secs(120);
 
+/// The disruption controller, which computes the status of PodDisruptionBudgets.
 pub(crate) struct Disruptions {
     context: Context,
-    /// Writes to the budgets themselves.
+    /// This controller's writes to PodDisruptionBudgets that the cache does not show yet.
     budget_expectations: Expectations<Key>,
     scale_client: ScaleClient,
 }
 
 impl Disruptions {
-    /// The controller and the queue that the caches feed.
+    /// Creates the controller and its work queue. Changes in the caches add keys to the queue.
     pub(crate) fn new(context: &Context) -> (Arc<Self>, Queue<Key>) {
         let queue = Queue::new();
         let caches = &context.caches;
@@ -82,7 +85,8 @@ impl Disruptions {
     }
 }
 
-/// Queues the budgets that may depend on the replicas of a changed workload.
+/// Watches `workloads`. When a workload changes, queues the budgets that may depend on the
+/// workload's number of replicas.
 fn watch_workload_replicas<W>(
     queue: &Queue<Key>,
     budgets: &Cache<PodDisruptionBudget>,
@@ -137,22 +141,24 @@ impl Controller for Disruptions {
     }
 }
 
-/// Whether the budget covers the pod. Here an empty selector matches every pod, a
-/// missing one none.
+/// Returns whether the budget's selector matches the pod. In a budget, an empty selector matches
+/// every pod, and a missing selector matches no pod.
 fn budget_covers_pod(budget: &PodDisruptionBudget, pod: &Pod) -> bool {
     let selector = budget.spec.as_ref().and_then(|spec| spec.selector.as_ref());
     let selector = selector.and_then(|selector| meta::selector(selector).ok());
     selector.is_some_and(|selector| selector.matches(meta::labels(&pod.metadata)))
 }
 
-/// Whether the budget's bound depends on the number of wanted pods.
+/// Returns whether the budget needs the desired replicas of its workloads. This is the case if the
+/// budget has `maxUnavailable`, or if `minAvailable` is a percentage.
 fn depends_on_replicas(budget: &PodDisruptionBudget) -> bool {
     budget.spec.as_ref().is_some_and(|spec| {
         spec.max_unavailable.is_some() || matches!(spec.min_available, Some(IntOrString::String(_)))
     })
 }
 
-/// The event for a budget that does not work as its author may think.
+/// Returns an Event that tells the user why the budget may not work as intended, or `None` if
+/// nothing is wrong.
 fn plan_budget_event(
     budget: &PodDisruptionBudget,
     covered: &[Arc<Pod>],
@@ -172,7 +178,8 @@ fn plan_budget_event(
     depends_on_replicas(budget).then(|| Notice::new(Warning, "UnmanagedPods", message))
 }
 
-/// The status of a budget that cannot be computed: it allows nothing.
+/// Returns the status for a budget whose numbers cannot be computed. This status allows no
+/// disruption.
 fn plan_status_after_error(
     budget: &PodDisruptionBudget,
     error_message: &str,
@@ -188,7 +195,8 @@ fn plan_status_after_error(
     PodDisruptionBudgetStatus { conditions, disruptions_allowed: 0, ..stored_status }
 }
 
-/// The budget's status, and the time until it changes without an event.
+/// Computes the budget's status. Also returns the time until the next entry of `disruptedPods`
+/// expires, because the status then changes without a watch event.
 fn plan_status(
     budget: &PodDisruptionBudget,
     covered: &[Arc<Pod>],
@@ -229,7 +237,8 @@ fn plan_status(
     (status, next_expiry)
 }
 
-/// Number of pods that the budget covers, and of those that must be healthy.
+/// Returns the values of `expectedPods` and `desiredHealthy`: how many pods the budget expects, and
+/// how many of these pods must be healthy.
 fn expected_and_desired_healthy(
     budget: &PodDisruptionBudget,
     pod_count: i32,
@@ -249,12 +258,14 @@ fn expected_and_desired_healthy(
                 resolve_int_or_percent(percentage, workload_replicas, Rounding::Up);
             (workload_replicas, desired_healthy)
         }
-        // Without a bound no disruption is allowed.
+        // A budget with neither `minAvailable` nor `maxUnavailable` allows no disruption.
         (None, None) => (0, 0),
     }
 }
 
-/// The valid entries of `disruptedPods`, and the time until the next one expires.
+/// Returns the entries of `disruptedPods` that are still valid, and the time until the first of
+/// these entries expires. An entry is valid until its pod is terminating or `DELETION_TIMEOUT` is
+/// over.
 fn plan_disrupted_pods(
     stored_status: &PodDisruptionBudgetStatus,
     covered: &[Arc<Pod>],
@@ -275,6 +286,8 @@ fn plan_disrupted_pods(
     (disrupted, next_expiry)
 }
 
+/// Returns the budget's conditions, with `DisruptionAllowed` set to the given status, reason and
+/// message.
 fn conditions_with_disruption_allowed(
     budget: &PodDisruptionBudget,
     stored_status: &PodDisruptionBudgetStatus,

@@ -1,4 +1,4 @@
-//! Counts the pods that the workloads under a disruption budget want.
+//! Adds up the desired replicas of the workloads whose pods a PodDisruptionBudget covers.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,8 +15,10 @@ use crate::framework::meta::{self, Key};
 use crate::workloads::replicaset::Replicated;
 use crate::workloads::scale::ScaleClient;
 
-/// Sum of the replicas of the workloads that control these pods. Fails if one of them does
-/// not tell its replicas: the pods that exist say nothing about those that are missing.
+/// Returns the sum of the desired replicas of the workloads that control `pods`.
+///
+/// Fails if the replicas of one workload cannot be read. Counting the existing pods would not help,
+/// because they do not show how many pods are missing.
 pub(super) async fn sum_workload_replicas(
     caches: &Caches,
     scale_client: &ScaleClient,
@@ -40,7 +42,7 @@ pub(super) async fn sum_workload_replicas(
     Ok(replicas_by_workload.into_values().fold(0, i32::saturating_add))
 }
 
-/// The Deployment above `owner`, if that is a ReplicaSet and has one.
+/// If `owner` is a ReplicaSet that a Deployment controls, returns the reference to this Deployment.
 fn controlling_deployment(
     caches: &Caches,
     namespace: &str,
@@ -51,6 +53,8 @@ fn controlling_deployment(
     find_owner_in_cache(&caches.deployments, namespace, parent).map(|_| parent.clone())
 }
 
+/// Reads the desired replicas of a built-in workload from the caches. Returns `None` if no cache
+/// contains `owner`.
 fn cached_replicas(caches: &Caches, namespace: &str, owner: &OwnerReference) -> Option<i32> {
     match owner.kind.as_str() {
         "Deployment" => {
@@ -69,7 +73,8 @@ fn cached_replicas(caches: &Caches, namespace: &str, owner: &OwnerReference) -> 
     }
 }
 
-/// The owner in a cache. The uid tells it from a custom kind of the same name.
+/// Looks up `owner` in `cache`. The UID must match too, because a custom resource could have the
+/// same kind and name.
 fn find_owner_in_cache<K>(
     cache: &Cache<K>,
     namespace: &str,
@@ -83,7 +88,7 @@ where
     has_same_uid.then_some(object)
 }
 
-/// The replicas in the owner's subresource `scale`.
+/// Fetches the desired replicas of `owner` from its `scale` subresource.
 async fn fetch_replicas_from_scale(
     scale_client: &ScaleClient,
     namespace: &str,

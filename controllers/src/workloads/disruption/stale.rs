@@ -1,7 +1,9 @@
-//! Resets the condition `DisruptionTarget` of a pod whose deletion did not follow.
+//! Resets the condition `DisruptionTarget` of a pod that was marked for deletion, but was then not
+//! deleted.
 //!
-//! Evictions and preemptions mark a pod, then delete it, and may fail in between. A Job's
-//! failure policy would take a later crash of that pod for a disruption.
+//! An eviction or a preemption first sets this condition, and then deletes the pod. It may fail
+//! between the two steps. If the condition remained, the failure policy of a Job would mistake a
+//! later crash of the pod for a disruption.
 
 use std::sync::Arc;
 
@@ -20,12 +22,13 @@ use crate::framework::runner::{Controller, Next};
 
 const DISRUPTION_TARGET: &str = "DisruptionTarget";
 
+/// The controller that resets stale `DisruptionTarget` conditions of pods.
 pub(crate) struct StaleDisruptions {
     context: Context,
 }
 
 impl StaleDisruptions {
-    /// The controller and the queue that the caches feed.
+    /// Creates the controller and its work queue. Changes in the pod cache add keys to the queue.
     pub(crate) fn new(context: &Context) -> (Arc<Self>, Queue<Key>) {
         let queue = Queue::new();
         queue.watches(&context.caches.pods, |_, new| {
@@ -63,7 +66,9 @@ impl Controller for StaleDisruptions {
     }
 }
 
-/// The time since which the pod awaits its deletion. A node ends pods without deleting them.
+/// Returns the time since which an active pod has the condition `DisruptionTarget` and waits for
+/// its deletion. Returns `None` if the pod's node set the condition, because a node stops pods
+/// without deleting them.
 fn disruption_target_since(pod: &Pod) -> Option<Timestamp> {
     let condition = skiff_api::pod::condition(pod, DISRUPTION_TARGET)?;
     let is_set_by_node = condition.reason.as_deref() == Some("TerminationByKubelet");

@@ -1,10 +1,16 @@
-//! Accounting of a Job: counts each ended pod exactly once, even if a client deletes
-//! it or this process dies at any moment. Pure.
+//! Counts each finished pod of a Job exactly once, even if a client deletes the pod or this process
+//! crashes at any moment. This module does no I/O.
 //!
-//! A finalizer keeps an ended pod. Its uid first goes into the status
-//! (`uncountedTerminatedPods`). Once that is written, the finalizer is removed; once
-//! the pod is gone, the count replaces the uid. The successes of an indexed job need
-//! no uid: their indexes are in the status.
+//! The tracking finalizer keeps a finished pod from being removed. The pod is then counted in three
+//! steps:
+//!
+//! 1. The pod's UID is written to the Job's `status.uncountedTerminatedPods`.
+//! 2. The finalizer is removed from the pod.
+//! 3. When the pod has lost its finalizer or is gone, one status update removes the UID and
+//!    increases the count.
+//!
+//! The successful pods of an indexed Job need no UID in the status, because the status lists their
+//! indexes.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
@@ -19,23 +25,27 @@ use super::{COMPLETION_INDEX_KEY, INDEX_FAILURES_ANNOTATION, TRACKING_FINALIZER,
 use crate::framework::meta;
 use crate::framework::pods;
 
-/// Largest number of uids in the status: more would make it larger than the job.
+/// The largest number of UIDs in `status.uncountedTerminatedPods`. With more UIDs, the status would
+/// be larger than the rest of the Job.
 const MAX_UNCOUNTED_UIDS: usize = 500;
 
-/// Results of a job's pods, written to the status or not.
+/// The results of all pods of a Job, including the results that are not in the Job's status yet.
 #[derive(Debug, Default)]
 pub(super) struct PodResults {
-    /// Pods, or indexes, that succeeded.
+    /// The number of pods that succeeded. In an indexed Job, this is the number of completed
+    /// indexes.
     pub(super) succeeded: i32,
-    /// Pods that failed and count.
+    /// The number of pods that failed, without the failures that the pod failure policy ignores.
     pub(super) failed: i32,
-    /// Indexes that succeeded.
+    /// The completion indexes that have succeeded.
     pub(super) completed_indexes: Indexes,
-    /// Indexes that are not retried, if the job limits failures per index.
+    /// The indexes that have failed for good and are not retried. This is `None` unless the Job has
+    /// `backoffLimitPerIndex`.
     pub(super) failed_indexes: Option<Indexes>,
 }
 
-/// Replaces uids in the status whose pods are gone by counts.
+/// Removes each UID from `status.uncountedTerminatedPods` whose pod is gone or has lost its
+/// finalizer. Increases `status.succeeded` or `status.failed` for each removed UID.
 pub(super) fn move_released_uids_to_counts(status: &mut JobStatus, observed: &[Arc<Pod>]) {
     let tracked_uids: HashSet<&str> = observed
         .iter()
@@ -59,7 +69,8 @@ pub(super) fn move_released_uids_to_counts(status: &mut JobStatus, observed: &[A
     status.uncounted_terminated_pods = Some(uncounted);
 }
 
-/// Adds up the status and the pods that it does not contain yet.
+/// Adds up the results in the Job's status and the results of the finished pods that the status
+/// does not contain yet.
 pub(super) fn total_pod_results(
     spec: &JobSpec,
     status: &JobStatus,
@@ -135,9 +146,11 @@ pub(super) fn total_pod_results(
     results
 }
 
-/// Adds ended pods to the status, and returns those whose finalizer can be removed
-/// because their result is written. Failed pods in `awaiting_replacement` stay, since their
-/// replacement takes over their count of failures.
+/// Records the finished pods in `status`. Returns the pods whose finalizer can be removed, because
+/// their result is already stored or does not count.
+///
+/// The failed pods in `awaiting_replacement` keep their finalizer, because their replacements still
+/// have to take over their failure counts.
 pub(super) fn record_finished_pods(
     spec: &JobSpec,
     status: &mut JobStatus,
@@ -218,8 +231,11 @@ pub(super) fn record_finished_pods(
     pods_to_untrack
 }
 
-/// The newest failed pod of each index that needs a replacement. It stays until the
-/// replacement exists, which continues its count of failures.
+/// Returns the newest failed pod of each index that needs a replacement. The result is empty unless
+/// the Job has `backoffLimitPerIndex`.
+///
+/// Such a pod is kept until its replacement exists, because the replacement continues the pod's
+/// failure count.
 pub(super) fn failed_pods_awaiting_replacement(
     spec: &JobSpec,
     observed: &[Arc<Pod>],
@@ -252,7 +268,7 @@ pub(super) fn failed_pods_awaiting_replacement(
     newest
 }
 
-/// The uids in the status.
+/// The UIDs in a Job's `status.uncountedTerminatedPods`, as sets for fast lookups.
 struct UncountedUids<'a> {
     succeeded: HashSet<&'a str>,
     failed: HashSet<&'a str>,
@@ -269,23 +285,27 @@ impl<'a> UncountedUids<'a> {
     }
 }
 
-/// Whether the counts contain every ended pod.
+/// Returns whether `status.uncountedTerminatedPods` is empty, so that no recorded pod is missing
+/// from the counts.
 pub(super) fn are_all_pods_counted(status: &JobStatus) -> bool {
     let uncounted = UncountedUids::from_status(status);
     uncounted.succeeded.is_empty() && uncounted.failed.is_empty()
 }
 
-/// Whether the pod has the tracking finalizer.
+/// Returns whether the pod has the tracking finalizer, which keeps the pod until the Job has
+/// counted it.
 pub(super) fn has_tracking_finalizer(pod: &Pod) -> bool {
     meta::has_finalizer(&pod.metadata, TRACKING_FINALIZER)
 }
 
-/// Whether the pod's end is a result. Surplus pods lose their finalizer and are then deleted.
+/// Returns whether the pod's success or failure counts for the Job. It does not count for a surplus
+/// pod, which first loses its finalizer and is then deleted.
 pub(super) fn pod_outcome_counts(pod: &Pod) -> bool {
     has_tracking_finalizer(pod) || !meta::is_deleting(&pod.metadata)
 }
 
-/// Whether the pod's index is within the job's current `completions`.
+/// Returns whether the pod's index is below the Job's current `completions`. This is always true if
+/// the Job is not indexed.
 pub(super) fn is_index_in_range(spec: &JobSpec, pod: &Pod) -> bool {
     if !is_indexed(spec) {
         return true;
@@ -294,26 +314,29 @@ pub(super) fn is_index_in_range(spec: &JobSpec, pod: &Pod) -> bool {
     completion_index(pod).is_some_and(|index| index < completions)
 }
 
-/// The pod's completion index.
+/// Returns the completion index in the pod's annotation, or `None` if the annotation is missing or
+/// invalid.
 pub(super) fn completion_index(pod: &Pod) -> Option<i32> {
     meta::annotation(&pod.metadata, COMPLETION_INDEX_KEY)?.parse().ok().filter(|index| *index >= 0)
 }
 
-/// The number in an annotation of the pod, 0 if there is none.
+/// Returns the count in an annotation of the pod, or 0 if the annotation is missing or invalid.
 pub(super) fn count_in_annotation(pod: &Pod, annotation: &str) -> i32 {
     let number = meta::annotation(&pod.metadata, annotation).and_then(|text| text.parse().ok());
     number.filter(|number| *number >= 0).unwrap_or(0)
 }
 
-/// Earlier failures of the pod's index, counted or ignored.
+/// Returns how often the pod's index failed before this pod was created, including the ignored
+/// failures.
 pub(super) fn earlier_index_failures(pod: &Pod) -> i32 {
     let counted = count_in_annotation(pod, INDEX_FAILURES_ANNOTATION);
     let ignored = count_in_annotation(pod, super::INDEX_IGNORED_FAILURES_ANNOTATION);
     counted.saturating_add(ignored)
 }
 
-/// Time at which the pod's last container ended; otherwise when the pod became
-/// unready, was deleted or was created.
+/// Returns the time at which the pod's last container exited. If that time is unknown, returns the
+/// first known time of these: when the pod became unready, when its deletion was requested, and
+/// when it was created.
 pub(super) fn pod_finished_at(pod: &Pod) -> Option<jiff::Timestamp> {
     let statuses = pod.status.iter().flat_map(|status| status.container_statuses.iter().flatten());
     // This is `None` if any container has not exited.

@@ -1,6 +1,8 @@
-//! Conditions of a Job. As upstream, it ends in two steps: first the reason for the
-//! end (`SuccessCriteriaMet`, `FailureTarget`), then, once no pod is left, the end
-//! itself (`Complete`, `Failed`).
+//! Sets the conditions in the status of a Job.
+//!
+//! As in Kubernetes, a Job finishes in two steps. First, `SuccessCriteriaMet` or `FailureTarget`
+//! reports why the Job will finish. Then, when no pod is left to stop or count, `Complete` or
+//! `Failed` reports that the Job has finished.
 
 use jiff::Timestamp;
 use k8s_openapi::api::batch::v1::{JobCondition, JobStatus};
@@ -8,29 +10,30 @@ use skiff_api::conditions;
 
 use crate::framework::meta;
 
-/// Result and reason of a job's end.
+/// Whether a Job has succeeded or failed, and why.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct JobOutcome {
-    /// Whether the job succeeded.
+    /// True if the Job has succeeded, and false if it has failed.
     pub(super) is_success: bool,
-    /// The reason for programs, one word.
+    /// The machine-readable reason, which is one word, such as `BackoffLimitExceeded`.
     pub(super) reason: String,
-    /// The reason for people.
+    /// The explanation of the outcome for users.
     pub(super) message: String,
 }
 
 impl JobOutcome {
-    /// A job that has failed.
+    /// Creates the outcome of a Job that has failed.
     pub(super) fn failure(reason: &str, message: &str) -> Self {
         Self { is_success: false, reason: reason.into(), message: message.into() }
     }
 
-    /// A job that has succeeded.
+    /// Creates the outcome of a Job that has succeeded.
     pub(super) fn success(reason: &str, message: &str) -> Self {
         Self { is_success: true, reason: reason.into(), message: message.into() }
     }
 
-    /// The ending that the status reports already.
+    /// Returns the outcome that the Job's conditions already report, or `None` if the outcome is
+    /// still open.
     pub(super) fn from_conditions(status: &JobStatus) -> Option<Self> {
         let outcome_from_condition = |type_, is_success| {
             let all_conditions = status.conditions.as_ref()?;
@@ -48,7 +51,8 @@ impl JobOutcome {
             .or_else(|| outcome_from_condition("FailureTarget", false))
     }
 
-    /// Reports the reason for the end, and the end itself unless pods are `has_pods_left`.
+    /// Sets the condition that reports why the Job finishes. Unless `has_pods_left` is true, also
+    /// sets the final condition, `Complete` or `Failed`.
     pub(super) fn set_conditions(
         &self,
         status: &mut JobStatus,
@@ -65,7 +69,8 @@ impl JobOutcome {
             return;
         }
         set_condition(status, final_condition, "True", &self.reason, &self.message, now);
-        // A suspended job has no start, and a clock that was set may be behind it.
+        // A suspended Job has no start time yet. The completion time must not be earlier than the
+        // start time, even if the clock was set back.
         let start = status.start_time.get_or_insert_with(|| meta::time(now));
         if self.is_success {
             status.completion_time = Some(meta::time(now.max(start.0)));
@@ -73,7 +78,8 @@ impl JobOutcome {
     }
 }
 
-/// Reports that the job is suspended, or resumed after that.
+/// Updates the condition `Suspended` if the Job is suspended or has just been resumed. A suspended
+/// Job also loses its start time.
 pub(super) fn update_suspended_condition(status: &mut JobStatus, suspended: bool, now: Timestamp) {
     if suspended {
         status.start_time = None;
@@ -83,11 +89,12 @@ pub(super) fn update_suspended_condition(status: &mut JobStatus, suspended: bool
     }
 }
 
-/// Whether the status reports the job as suspended.
+/// Returns whether the Job's condition `Suspended` is true.
 pub(super) fn is_suspended(status: &JobStatus) -> bool {
     conditions::is_true(status.conditions.iter().flatten(), "Suspended")
 }
 
+/// Sets the condition `type_` to the status `value`, unless the condition already has this status.
 fn set_condition(
     status: &mut JobStatus,
     type_: &str,

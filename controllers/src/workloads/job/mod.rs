@@ -1,16 +1,17 @@
-//! Job controller: runs pods until enough of them have succeeded.
+//! The Job controller runs pods until enough of them have succeeded.
 //!
-//! Reads Jobs and the pods they own. Writes pods, the Job's `status`, and
-//! deletes finished Jobs whose `ttlSecondsAfterFinished` is over.
+//! It reads Jobs and the pods that they own. It writes pods and the Job's `status`. It also deletes
+//! a finished Job when the Job's `ttlSecondsAfterFinished` is over.
 //!
-//! `plan` decides. `policy` judges failed pods and checks the success policy,
-//! `accounting` counts each ended pod exactly once with the help of a finalizer, and
-//! `orphans` finds pods whose finalizer no job will remove.
+//! - `plan` decides what a pass does.
+//! - `policy` applies the Job's pod failure policy and success policy.
+//! - `accounting` counts each finished pod exactly once, with the help of a finalizer.
+//! - `orphans` finds pods whose finalizer no Job will remove.
 //!
-//! A job of another controller (`spec.managedBy`) is only deleted when its
-//! `ttlSecondsAfterFinished` is over.
+//! If `spec.managedBy` specifies another controller, this controller does only one thing: it
+//! deletes the Job when its `ttlSecondsAfterFinished` is over.
 //!
-//! Unlike in Kubernetes, the status of a Job does not change while it is being deleted.
+//! Unlike in Kubernetes, the status of a Job does not change while the Job is terminating.
 
 mod plan;
 
@@ -52,37 +53,42 @@ use crate::workloads::cronjob;
 use crate::workloads::pod_control::PodControl;
 
 const COMPONENT: &str = "job-controller";
-/// Finalizer that keeps an ended pod until it has been counted.
+/// The finalizer that keeps a finished pod from being removed until the Job has counted the pod.
 const TRACKING_FINALIZER: &str = "batch.kubernetes.io/job-tracking";
-/// Annotation and label of a pod: its completion index in an indexed job.
+/// The key of the annotation and the label that contain a pod's completion index in an indexed Job.
 const COMPLETION_INDEX_KEY: &str = "batch.kubernetes.io/job-completion-index";
-/// Annotation of a pod: earlier failures of its index, if the job limits them.
+/// The pod annotation that counts the earlier failures of the pod's index. It is set only if the
+/// Job has `backoffLimitPerIndex`.
 const INDEX_FAILURES_ANNOTATION: &str = "batch.kubernetes.io/job-index-failure-count";
-/// Annotation of a pod: earlier failures of its index that the policy ignored.
+/// The pod annotation that counts those earlier failures of the pod's index that the pod failure
+/// policy ignored.
 const INDEX_IGNORED_FAILURES_ANNOTATION: &str =
     "batch.kubernetes.io/job-index-ignored-failure-count";
 
-/// Subject of a pass.
+/// An entry in the work queue of the Job controller. It identifies the object that a pass
+/// reconciles.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) enum JobQueueKey {
-    /// A job with its pods.
+    /// Reconcile this Job and its pods.
     Job(Key),
-    /// A pod that may have lost its job.
+    /// Check whether this pod has lost its Job, so that its finalizer must be removed.
     Pod(Key),
 }
 
+/// The Job controller.
 pub(crate) struct Jobs {
     context: Context,
     pods: PodControl,
     queue: Queue<JobQueueKey>,
-    /// Writes to the jobs themselves.
+    /// This controller's writes to Jobs that the cache does not show yet.
     job_expectations: Expectations<Key>,
-    /// The back-off of each job, with the job's uid.
+    /// The UID and the back-off of each Job. The UID distinguishes a Job from an earlier Job with
+    /// the same name.
     back_offs: Mutex<HashMap<Key, (String, JobBackOff)>>,
 }
 
 impl Jobs {
-    /// The controller and the queue that the caches feed.
+    /// Creates the controller and its work queue. Changes in the caches add keys to the queue.
     pub(crate) fn new(context: &Context) -> (Arc<Self>, Queue<JobQueueKey>) {
         let queue = Queue::new();
         let caches = &context.caches;
@@ -141,7 +147,7 @@ impl Jobs {
         Ok(())
     }
 
-    /// Records events for the changes of the job's status.
+    /// Records an Event if the status update has suspended, resumed or finished the Job.
     fn record_status_events(&self, job: &Job, updated: &Job) {
         let record = |severity, reason, message| {
             self.context.record_event(COMPONENT, job, severity, reason, message);
@@ -179,7 +185,7 @@ impl Jobs {
         record(Warning, reason.unwrap_or("Failed"), end.message.clone().unwrap_or_default());
     }
 
-    /// Takes the finalizer off a pod of the job `key`.
+    /// Removes the tracking finalizer from a pod of the Job `key`, if the pod has this finalizer.
     async fn remove_tracking_finalizer(&self, key: &Key, pod: &Pod) -> Result<(), Error> {
         if accounting::has_tracking_finalizer(pod)
             && let Some(patched) = self.set_tracking_finalizer(pod, false).await?
@@ -189,8 +195,10 @@ impl Jobs {
         Ok(())
     }
 
-    /// Adds or removes the finalizer of exactly this state of a pod; `None` when the pod
-    /// is gone.
+    /// Adds the tracking finalizer to `pod` if `has_tracking_finalizer` is true, and removes it otherwise. The
+    /// write fails if the pod has changed since it was read.
+    ///
+    /// Returns the updated pod, or `None` if the pod no longer exists.
     async fn set_tracking_finalizer(
         &self,
         pod: &Pod,
@@ -212,6 +220,7 @@ impl Jobs {
         ignore_not_found(patched).doing(|| format!("set finalizers of pod {key}"))
     }
 
+    /// Removes finalizers, deletes pods and creates pods, as `plan` specifies.
     async fn apply_plan(&self, key: &Key, job: &Job, plan: JobPlan) -> Result<(), Error> {
         // Surplus pods lose their finalizer before they are deleted, so that the Job does not
         // count them as failed.
@@ -253,7 +262,7 @@ impl Jobs {
         Ok(())
     }
 
-    /// Removes the finalizer of a pod that no job will count.
+    /// Removes the tracking finalizer from the pod `key` if no Job will ever count the pod.
     async fn reconcile_tracked_pod(&self, key: &Key) -> Result<Next, Error> {
         let caches = &self.context.caches;
         let Some(pod) = caches.pods.get(key) else { return Ok(Next::OnChange) };
@@ -271,7 +280,8 @@ impl Jobs {
         Ok(Next::OnChange)
     }
 
-    /// Whether the job of that name controls the pod, according to the server.
+    /// Asks the API server, and not the cache, whether the Job with the name `job` exists and
+    /// controls `pod`.
     async fn live_job_controls_pod(
         &self,
         namespace: &str,
@@ -285,6 +295,7 @@ impl Jobs {
             .is_some_and(|job| meta::is_controlled_by(&pod.metadata, meta::uid(&job.metadata))))
     }
 
+    /// Runs one pass for the Job `key`: writes its status, and creates and deletes its pods.
     async fn reconcile_job(&self, key: &Key) -> Result<Next, Error> {
         let caches = &self.context.caches;
         let job_revision = caches.jobs.revision();
@@ -297,6 +308,7 @@ impl Jobs {
         };
         let uid = meta::uid(&job.metadata);
         let candidates = pods::owned_or_orphaned(&caches.pods, &key.namespace, uid);
+        // Wait until the caches show the writes of the previous pass.
         let wait = self.job_expectations.time_to_wait(key, job_revision, |_| false);
         let wait = wait.or_else(|| {
             self.pods.expectations.time_to_wait(key, pod_revision, |uid| {
@@ -311,6 +323,7 @@ impl Jobs {
         if !is_managed_here && meta::is_deleting(&job.metadata) {
             return Ok(Next::OnChange);
         }
+        // Delete a finished Job when its `ttlSecondsAfterFinished` is over.
         let expires_in = time_until_expiry(&job, meta::now());
         if expires_in.is_some_and(|remaining| remaining.is_zero())
             && !meta::is_deleting(&job.metadata)
@@ -334,10 +347,12 @@ impl Jobs {
             results.into_iter().collect::<Result<(), _>>()?;
             return Ok(Next::OnChange);
         }
-        // A finished job adopts nothing: it would delete the pod.
+        // Adopt and release pods. A finished Job adopts no pod, because it would delete the adopted
+        // pod.
         let mut claim = plan_claim(uid, job::end_of(&job).is_some(), &selector, candidates);
         for pod in claim.adopt.iter_mut().filter(|pod| !accounting::has_tracking_finalizer(pod)) {
-            // Only pods with the finalizer are counted.
+            // Add the tracking finalizer before the adoption, because only pods with the finalizer
+            // are counted.
             if let Some(tracked) = self.set_tracking_finalizer(pod, true).await? {
                 *pod = Arc::new(tracked);
             }
@@ -380,23 +395,27 @@ impl Controller for Jobs {
     }
 }
 
-/// Whether this controller manages the job; `spec.managedBy` may name another.
+/// Returns whether this controller manages a Job with the given `spec.managedBy`. That field can
+/// specify another controller.
 fn is_managed_by_this_controller(managed_by: Option<&str>) -> bool {
     matches!(managed_by, None | Some("kubernetes.io/job-controller"))
 }
 
-/// Whether each pod of the job has a completion index.
+/// Returns whether the Job is indexed, which means that each of its pods has a completion index.
 fn is_indexed(spec: &JobSpec) -> bool {
     spec.completion_mode.as_deref() == Some("Indexed")
 }
 
+/// Builds a pod from the Job's template. A pod of an indexed Job also gets its index in its name,
+/// labels, annotations, host name and environment.
 fn build_job_pod(job: &Job, key: &Key, planned: &PlannedPod) -> Option<Pod> {
     let template: &PodTemplateSpec = &job.spec.as_ref()?.template;
     let mut pod =
         pods::from_template(template, &key.namespace, &key.name, meta::controller_reference(job));
     pod.metadata.finalizers.get_or_insert_default().push(TRACKING_FINALIZER.into());
     let Some(index) = planned.index else { return Some(pod) };
-    // The server would cut off the index to make room for its five random characters.
+    // The API server appends five random characters to `generateName`, and truncates a prefix that
+    // is too long. Shorten the Job's name here, so that the index is not cut off.
     let prefix = meta::derived_name(&key.name, &format!("{index}-"), meta::LONGEST_LABEL - 5);
     pod.metadata.generate_name = Some(prefix);
     let annotations = pod.metadata.annotations.get_or_insert_default();

@@ -1,10 +1,10 @@
-//! Finds tracked pods that have no job.
+//! Finds pods that have the tracking finalizer, but no Job.
 //!
-//! No job will count such a pod and remove its finalizer, so this controller does,
-//! unless a job is about to adopt the pod.
+//! No Job will count such a pod and remove its finalizer. So this controller removes the finalizer,
+//! unless a Job is about to adopt the pod.
 //!
-//! A job missing in the cache may be new, so the server is asked before its pod
-//! loses the finalizer.
+//! A Job that is missing from the cache may have just been created. The controller therefore checks
+//! with the API server before it removes the finalizer from the pod of such a Job.
 
 use std::sync::Arc;
 
@@ -14,18 +14,20 @@ use k8s_openapi::api::core::v1::Pod;
 use super::TRACKING_FINALIZER;
 use crate::framework::meta;
 
-/// Whether a job will count a tracked pod.
+/// Whether a Job will count a pod. This decides whether the pod keeps its tracking finalizer.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum TrackingState {
-    /// Its job counts or adopts it, or the pod is not tracked by this controller.
+    /// Nothing has to be done. A Job will count or adopt the pod, or this controller does not track
+    /// the pod.
     KeepFinalizer,
-    /// The job of this name is gone, or another job has taken its name.
+    /// The pod's Job, which has this name, is not in the cache. The Job may have been deleted, or
+    /// another Job may have taken its name.
     JobMissing(String),
-    /// It has no controller, and no job selects it.
+    /// The pod has no controller, and no Job would adopt the pod.
     Orphaned,
 }
 
-/// Judges a pod by the jobs of its namespace.
+/// Decides whether a Job will count `pod`. `jobs` contains the Jobs in the pod's namespace.
 pub(super) fn pod_tracking_state(pod: &Pod, jobs: &[Arc<Job>]) -> TrackingState {
     if !meta::has_finalizer(&pod.metadata, TRACKING_FINALIZER) {
         return TrackingState::KeepFinalizer;
@@ -43,10 +45,10 @@ pub(super) fn pod_tracking_state(pod: &Pod, jobs: &[Arc<Job>]) -> TrackingState 
     }
 }
 
-/// Whether this job would adopt the pod.
+/// Returns whether `job` would adopt `pod` if the pod had no controller.
 pub(super) fn would_adopt_pod(job: &Job, pod: &Pod) -> bool {
     let selector = job.spec.as_ref().and_then(|spec| spec.selector.as_ref());
-    // An unreadable selector selects nothing, in the job's pass too.
+    // An invalid selector matches no pod. The Job's own pass adopts nothing in this case either.
     let Some(Ok(selector)) = selector.map(meta::selector) else { return false };
     !meta::is_deleting(&job.metadata)
         && skiff_api::job::end_of(job).is_none()

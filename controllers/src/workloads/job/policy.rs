@@ -1,5 +1,5 @@
-//! Policies of a Job: `podFailurePolicy` judges failed pods, `successPolicy` ends a
-//! job early. Pure.
+//! Applies the two policies of a Job. `podFailurePolicy` decides what the failure of a pod means
+//! for the Job. `successPolicy` lets a Job succeed early. This module does no I/O.
 
 use k8s_openapi::api::batch::v1::{
     JobSpec, PodFailurePolicyOnExitCodesRequirement, PodFailurePolicyRule, SuccessPolicy,
@@ -10,26 +10,29 @@ use skiff_api::indexes::Indexes;
 use crate::framework::meta;
 use crate::framework::pods;
 
-/// Consequence of a pod's failure for its job.
+/// The action that the pod failure policy takes for a failed pod.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum FailureAction {
-    /// It counts towards the limits.
+    /// The failure counts towards the Job's back-off limits.
     Count,
-    /// It does not count; the pod is replaced.
+    /// The failure does not count towards the back-off limits, and the pod is replaced.
     Ignore,
-    /// The pod's index is not retried.
+    /// The pod's completion index fails, and is not retried.
     FailIndex,
-    /// The job fails, for this reason.
+    /// The whole Job fails. The string is the message for the Job's condition.
     FailJob(String),
 }
 
-/// Whether a pod is replaced only once it has failed, not while it is being deleted.
+/// Returns whether the Job replaces a pod only when the pod has reached the phase `Failed`.
+/// Otherwise, the Job already replaces a pod that is terminating.
 pub(super) fn replaces_only_failed_pods(spec: &JobSpec) -> bool {
     spec.pod_replacement_policy.as_deref() == Some("Failed") || spec.pod_failure_policy.is_some()
 }
 
-/// Whether the pod failed. Unless the job replaces only failed pods, a pod being
-/// deleted counts as failed: its node may be gone and never report it.
+/// Returns whether the Job treats the pod as failed.
+///
+/// A terminating pod also counts as failed, because its node may be gone and may never report the
+/// pod's result. This does not apply if the Job replaces only failed pods.
 pub(super) fn has_pod_failed(spec: &JobSpec, pod: &Pod) -> bool {
     match pods::phase(pod) {
         "Failed" => true,
@@ -38,7 +41,8 @@ pub(super) fn has_pod_failed(spec: &JobSpec, pod: &Pod) -> bool {
     }
 }
 
-/// Judges a failed pod by the first rule that it matches.
+/// Returns the action of the first rule in the pod failure policy that matches the failed pod. If
+/// no rule matches, the failure counts.
 pub(super) fn failure_action_for_pod(spec: &JobSpec, pod: &Pod) -> FailureAction {
     let rules = spec.pod_failure_policy.iter().flat_map(|policy| &policy.rules).enumerate();
     for (rule_index, rule) in rules {
@@ -55,7 +59,8 @@ pub(super) fn failure_action_for_pod(spec: &JobSpec, pod: &Pod) -> FailureAction
     FailureAction::Count
 }
 
-/// The match of the pod with the rule, in the words of the condition.
+/// If `rule` matches the pod, describes the match for the message of the Job's condition. Returns
+/// `None` if the rule does not match.
 fn describe_rule_match(rule: &PodFailurePolicyRule, pod: &Pod) -> Option<String> {
     let namespace = meta::namespace(&pod.metadata);
     let name = meta::name(&pod.metadata);
@@ -78,7 +83,8 @@ fn describe_rule_match(rule: &PodFailurePolicyRule, pod: &Pod) -> Option<String>
     Some(format!("Pod {namespace}/{name} has condition {}", condition.type_))
 }
 
-/// The container's name and exit code, if it failed with a code of the rule.
+/// Returns the container's name and exit code if the container failed with an exit code that
+/// `codes` matches.
 fn matching_exit_code<'a>(
     codes: &PodFailurePolicyOnExitCodesRequirement,
     container: &'a ContainerStatus,
@@ -94,7 +100,8 @@ fn matching_exit_code<'a>(
     (matches_container && matches_code && code != 0).then_some((container.name.as_str(), code))
 }
 
-/// The rule that the succeeded indexes satisfy, in the words of the condition.
+/// Checks whether the `succeeded` indexes satisfy a rule of the success policy. If they do, returns
+/// the message for the Job's condition.
 pub(super) fn success_policy_match_message(
     policy: Option<&SuccessPolicy>,
     completions: i32,

@@ -1,7 +1,7 @@
-//! Back-off before a Job replaces a failed pod. Pure.
+//! Computes the back-off before a Job replaces a failed pod. This module does no I/O.
 //!
-//! Failures are remembered, because evicted and preempted pods are gone at once. A new
-//! leader begins with the failed pods that still exist.
+//! The controller remembers failures in memory, because evicted and preempted pods are removed at
+//! once. A new leader begins with the failed pods that still exist.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -15,22 +15,24 @@ use super::accounting::{pod_finished_at, pod_outcome_counts};
 use super::policy::has_pod_failed;
 use crate::framework::{meta, pods};
 
-/// Delay after the first failure, doubled for each further one.
+/// The back-off after the first failure. Each further failure doubles the back-off.
 const FIRST_BACK_OFF: Duration = Duration::from_secs(10);
 const MAX_BACK_OFF: Duration = Duration::from_secs(600);
-/// Number of failures that reach the longest delay.
+/// The number of failures that are remembered. This many failures already reach the longest
+/// back-off.
 const REMEMBERED_FAILURES: usize = 7;
 
-/// The failures of one job since its last success.
+/// The pod failures of one Job since its last successful pod. They determine the Job's back-off.
 #[derive(Default)]
 pub(crate) struct JobBackOff {
     last_success_at: Option<Timestamp>,
-    /// End times by the pod's uid.
+    /// The time at which each failed pod finished. The key is the pod's UID.
     failures: HashMap<String, Timestamp>,
 }
 
 impl JobBackOff {
-    /// Records the ended pods, and returns the time until new ones may be created.
+    /// Records the pods that have succeeded or failed. Returns the time until new pods may be
+    /// created, or `None` if they may be created now.
     pub(super) fn update_from_pods(
         &mut self,
         spec: &JobSpec,
@@ -61,8 +63,8 @@ impl JobBackOff {
     }
 }
 
-/// Time until a pod that has `failed_at` is replaced, after the number of failures `earlier_failures` it;
-/// `None` when that time is over.
+/// Returns the time until a pod that failed at `failed_at` may be replaced, or `None` if the
+/// back-off is over. Each of the `earlier_failures` doubles the back-off.
 pub(super) fn remaining_back_off(
     failed_at: Timestamp,
     earlier_failures: i32,

@@ -1,5 +1,9 @@
-//! ReplicaSet and its predecessor ReplicationController behind one trait. Another
-//! kind that keeps a number of equal pods needs one more implementation.
+//! Lets one controller manage both ReplicaSets and ReplicationControllers.
+//!
+//! ReplicationController is the predecessor of ReplicaSet. The two kinds have almost the same
+//! fields, but they are different Rust types. The trait [`Replicated`] hides this difference from
+//! the controller. To support another kind that keeps a number of identical pods running, implement
+//! the trait for that kind.
 
 use std::fmt::Debug;
 use std::time::Duration;
@@ -20,10 +24,10 @@ use skiff_api::conditions;
 use crate::framework::error::Error;
 use crate::framework::meta;
 
-/// Type of the condition that reports why pods cannot be created or deleted.
+/// The type of the status condition that reports why pods cannot be created or deleted.
 const REPLICA_FAILURE: &str = "ReplicaFailure";
 
-/// A kind that keeps a number of equal pods.
+/// A kind of workload that keeps a number of identical pods running, such as a ReplicaSet.
 pub(crate) trait Replicated:
     Resource<DynamicType = (), Scope = NamespaceResourceScope>
     + Clone
@@ -34,56 +38,64 @@ pub(crate) trait Replicated:
     + Sync
     + 'static
 {
-    /// The controller's name in logs.
+    /// The name of this kind's controller in the logs.
     const CONTROLLER: &'static str;
-    /// The controller's name in events.
+    /// The name under which this kind's controller records Events.
     const COMPONENT: &'static str;
-    /// Whether the kind's status has a field for terminating pods.
+    /// True if the status of this kind has a field for the number of terminating pods.
     const REPORTS_TERMINATING: bool;
 
-    /// Number of pods wanted.
+    /// Returns the desired number of pods, which is `spec.replicas`.
     fn replicas(&self) -> i32;
-    /// Time for which a pod must be ready to be available.
+    /// Returns how long a pod must be ready before it counts as available.
     fn min_ready(&self) -> Duration;
+    /// Returns the label selector for the object's pods, or an error if the selector is invalid.
     fn selector(&self) -> Result<Selector, Error>;
+    /// Returns the template from which new pods are created.
     fn template(&self) -> Option<&PodTemplateSpec>;
-    /// The status last reported.
+    /// Returns the status that the object currently has.
     fn status(&self) -> ReplicaStatus;
-    /// The object with another status.
+    /// Returns a copy of the object that has the given status.
     fn with_status(&self, counts: &ReplicaStatus) -> Self;
 }
 
-/// The status of a replicated kind.
+/// The status of a ReplicaSet or a ReplicationController, in a form that is the same for both
+/// kinds.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub(crate) struct ReplicaStatus {
-    /// Live pods.
+    /// The number of active pods, which are the pods that have not finished and are not
+    /// terminating.
     pub(crate) replicas: i32,
-    /// Live pods that carry all labels of the template.
+    /// The number of active pods that have all labels of the pod template.
     pub(crate) fully_labeled: i32,
+    /// The number of active pods that are ready.
     pub(crate) ready: i32,
-    /// Pods ready for long enough.
+    /// The number of active pods that have been ready for at least `minReadySeconds`.
     pub(crate) available: i32,
-    /// Pods being deleted that have not ended yet.
+    /// The number of pods that are being deleted and have not finished yet.
     pub(crate) terminating: i32,
-    /// The generation these counts are about.
+    /// The `metadata.generation` of the object for which this status was computed.
     pub(crate) observed_generation: i64,
-    /// The failure to create or delete pods, if there is one.
+    /// The current failure to create or delete pods, or `None` if there is no failure.
     pub(crate) failure: Option<ReplicaFailure>,
 }
 
-/// A failure to make or delete pods.
+/// The content of the `ReplicaFailure` condition, which reports a failure to create or delete pods.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct ReplicaFailure {
-    /// `FailedCreate` or `FailedDelete`.
+    /// The condition's reason, which is `FailedCreate` or `FailedDelete`.
     pub(crate) reason: String,
-    /// The server's message.
+    /// The cause of the failure, which is usually the API server's error message.
     pub(crate) message: String,
-    /// When it began.
+    /// The time at which the failure first occurred.
     pub(crate) since: Timestamp,
 }
 
-/// Implements [`Replicated`] for a kind. Both kinds have the same fields, but no
-/// common trait.
+/// Implements [`Replicated`] for one kind. A macro is needed because the two kinds have fields with
+/// the same names, but no trait gives access to these fields.
+///
+/// `selector` is an expression that builds the selector from the spec. `terminating` is the name of
+/// the status field that counts terminating pods, or is empty if the kind has no such field.
 macro_rules! replicated {
     (
         $kind:ident, $status:ident, $condition:ident,
@@ -182,11 +194,11 @@ replicated! {
     controller: "replicationcontroller",
     component: "replication-controller",
     selector: spec => Ok(spec.selector.clone().unwrap_or_default().into_iter().collect()),
-    // This kind has no field for it.
+    // The status of a ReplicationController has no field that counts terminating pods.
     terminating: []
 }
 
-/// Zero counts are left out, as upstream leaves them out.
+/// Converts a count for a status. A count of zero is omitted, as in Kubernetes.
 fn none_if_zero(count: i32) -> Option<i32> {
     (count != 0).then_some(count)
 }

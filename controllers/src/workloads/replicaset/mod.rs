@@ -1,14 +1,20 @@
-//! ReplicaSet controller: keeps live pods equal in number to `spec.replicas`.
-//! The same code serves ReplicationControllers; see `kind`.
+//! The ReplicaSet controller, which keeps the desired number of identical pods running.
 //!
-//! Reads the sets and the pods they own. Writes pods and the sets' `status`,
-//! nothing else.
+//! Pods can fail, be evicted or be deleted at any time. A ReplicaSet specifies a pod template and a
+//! number of replicas, and this controller replaces the lost pods. Each pass counts the
+//! ReplicaSet's active pods, and compares the count with `spec.replicas`. Then it creates the
+//! missing pods or deletes the surplus pods.
 //!
-//! Each pass compares two lists, so a lost event costs time, never
-//! correctness. A pod with a deletion timestamp does not count as live;
-//! otherwise its replacement would wait for its grace period. A pass waits
-//! until the cache shows the writes of the last pass (`expectations`), or it
-//! would create the same pods twice.
+//! A pod is *active* if it has not finished and is not terminating. A terminating pod does not
+//! count, so that its replacement does not have to wait for the end of the grace period.
+//!
+//! The controller is level-triggered, which means that a pass looks only at the current state. A
+//! lost watch event can therefore delay a pass, but cannot cause a wrong result. However, the cache
+//! can be stale. A pass waits until the cache shows the writes of the last pass, because it would
+//! otherwise create the same pods twice. The module `expectations` tracks these writes.
+//!
+//! The controller reads ReplicaSets and their pods. It writes only pods and the `status` of
+//! ReplicaSets. The same code also manages ReplicationControllers, as the module `kind` explains.
 
 mod kind;
 mod rank;

@@ -1,10 +1,20 @@
-//! Ranks pods for deletion when there are too many.
+//! Chooses which pods to delete when a ReplicaSet has too many pods.
 //!
-//! The order is upstream's: unassigned before assigned; pending before running; not
-//! ready before ready; lower `controller.kubernetes.io/pod-deletion-cost` first;
-//! from the node with more related pods first; ready for a shorter time first; more
-//! restarts first; younger first. Ages are compared by their order of magnitude,
-//! so among pods of about the same age the uid decides and the victims are spread.
+//! The deletion should disturb the application as little as possible, so the least useful pods are
+//! deleted first. The rules are the same as in Kubernetes, and the first rule that distinguishes
+//! two pods decides. A pod is deleted before another pod if:
+//!
+//! 1. it has no node, and the other pod has a node;
+//! 2. it is pending, and the other pod is running;
+//! 3. it is not ready, and the other pod is ready;
+//! 4. it has a lower `controller.kubernetes.io/pod-deletion-cost`;
+//! 5. its node has more pods of the same Deployment;
+//! 6. it has been ready for a shorter time;
+//! 7. its containers have restarted more often;
+//! 8. it is younger.
+//!
+//! Times are compared only by their order of magnitude. Among pods of about the same age, the
+//! random UID decides, so that the deletions are spread over these pods.
 
 use std::cmp::Reverse;
 use std::collections::HashMap;
@@ -16,11 +26,12 @@ use k8s_openapi::api::core::v1::Pod;
 use crate::framework::meta;
 use crate::framework::pods;
 
-/// Annotation by which users rank pods: lower values go first.
+/// The annotation with which users influence the order of deletion. Pods with a lower value are
+/// deleted first.
 const DELETION_COST: &str = "controller.kubernetes.io/pod-deletion-cost";
 
-/// Picks `count` of `pods` to delete. `related` are the live pods of all
-/// ReplicaSets of the same Deployment; nodes with many of them lose pods first.
+/// Chooses the `count` least useful pods among `pods`. `related` contains the pods of all
+/// ReplicaSets of the same Deployment. Nodes with many active related pods lose pods first.
 pub(crate) fn choose_pods_to_delete(
     pods: Vec<Arc<Pod>>,
     related: &[Arc<Pod>],

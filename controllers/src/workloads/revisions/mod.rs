@@ -1,12 +1,13 @@
-//! Revisions of DaemonSets and StatefulSets: the current template and the earlier
-//! ones, each in a ControllerRevision.
+//! Manages the revisions of DaemonSets and StatefulSets. Each revision is a ControllerRevision that
+//! stores the current pod template or an earlier template.
 //!
-//! `kubectl rollout history` lists them and `rollout undo` applies one. A rollback
-//! needs no code of its own: the earlier template finds its revision, which then
-//! takes the next number.
+//! `kubectl rollout history` lists the revisions, and `kubectl rollout undo` restores the template
+//! of one revision. A rollback needs no special code: the restored template matches its old
+//! revision, which then gets the next revision number.
 //!
-//! A name that another object has taken is a collision. The workload counts it in
-//! `status.collisionCount`, which changes the hash and so the next name.
+//! If another object already has the name of a new revision, this is a collision. The workload
+//! counts collisions in `status.collisionCount`. This count is part of the template hash, so the
+//! next attempt uses another name.
 
 mod plan;
 
@@ -35,36 +36,39 @@ use crate::framework::meta::{self, Key};
 use crate::framework::pods;
 use crate::workloads::claim::{apply_claim, plan_claim};
 
-/// Label of pods for the revision that they were made from.
+/// The pod label that identifies the revision from which the pod was created.
 pub(crate) const REVISION_LABEL: &str = "controller-revision-hash";
 
-/// A workload that keeps its templates in ControllerRevisions.
+/// A workload that stores its current and earlier pod templates in ControllerRevisions.
 pub(crate) trait RevisionedWorkload:
     Resource<DynamicType = (), Scope = NamespaceResourceScope> + DeserializeOwned
 {
-    /// Label of revisions for the hash of their template.
+    /// The label of a ControllerRevision that contains the hash of its pod template.
     const HASH_LABEL: &'static str;
-    /// Length limit of the names of revisions.
+    /// The maximum length of a ControllerRevision's name for this kind of workload.
     const MAX_REVISION_NAME_LENGTH: usize = meta::LONGEST_NAME;
-    /// The current template.
+    /// Returns the workload's current pod template.
     fn template(&self) -> Option<&PodTemplateSpec>;
-    /// Number of names of revisions that were taken.
+    /// Returns `status.collisionCount`, which counts how often the name of a new revision was
+    /// already taken.
     fn collision_count(&self) -> Option<i32>;
-    /// Number of unused revisions to keep.
+    /// Returns `spec.revisionHistoryLimit`, which is the number of unused revisions to keep.
     fn history_limit(&self) -> Option<i32>;
 }
 
-/// The state of the newest revision.
+/// The result of making sure that a workload's newest revision has the current pod template.
 pub(crate) enum NewestRevision {
-    /// It has the current template.
+    /// This revision is the newest, and it already has the current pod template.
     Current(Arc<ControllerRevision>),
-    /// It was just written. The event of that write queues the next pass.
+    /// The revision was just created or renumbered. The watch event of that write queues the next
+    /// pass.
     JustWritten,
-    /// Its name is taken: `status.collisionCount` has to become this number.
+    /// Another object has the name of the new revision. The caller must set `status.collisionCount`
+    /// to this number.
     Collision(i32),
 }
 
-/// The revisions of all workloads of one kind.
+/// Adopts, creates and deletes the ControllerRevisions of all workloads of the kind `O`.
 pub(crate) struct RevisionControl<O> {
     context: Context,
     expectations: Expectations<Key>,
@@ -72,12 +76,13 @@ pub(crate) struct RevisionControl<O> {
 }
 
 impl<O: RevisionedWorkload> RevisionControl<O> {
-    /// Revisions without expectations.
+    /// Creates a `RevisionControl` that does not wait for any earlier writes.
     pub(crate) fn new(context: &Context) -> Self {
         Self { context: context.clone(), expectations: Expectations::new(), kind: PhantomData }
     }
 
-    /// Longest time until the cache shows the writes of the last pass for `key`.
+    /// Returns the longest time to wait until the cache shows the revisions that the previous pass
+    /// for `key` wrote. Returns `None` if the pass may run now.
     pub(crate) fn time_to_wait_for_cache(&self, key: &Key) -> Option<Duration> {
         self.expectations.time_to_wait(
             key,
@@ -86,12 +91,14 @@ impl<O: RevisionedWorkload> RevisionControl<O> {
         )
     }
 
-    /// Forgets a workload that is gone.
+    /// Forgets the expectations of a workload that was deleted.
     pub(crate) fn forget(&self, key: &Key) {
         self.expectations.forget(key);
     }
 
-    /// The revisions of `owner`. Some may come from an earlier workload of its name.
+    /// Adopts and releases ControllerRevisions according to `selector`, and returns the revisions
+    /// that `owner` then owns. Adopted revisions may come from an earlier workload with the same
+    /// name.
     pub(crate) async fn claim_revisions(
         &self,
         key: &Key,
@@ -113,7 +120,8 @@ impl<O: RevisionedWorkload> RevisionControl<O> {
         Ok(owned)
     }
 
-    /// Ensures that the newest of the `observed` revisions has the current template.
+    /// Ensures that the newest of the `observed` revisions has the workload's current pod template.
+    /// If necessary, creates a revision or renumbers an earlier revision.
     pub(crate) async fn ensure_newest(
         &self,
         key: &Key,
@@ -146,8 +154,11 @@ impl<O: RevisionedWorkload> RevisionControl<O> {
         Ok(NewestRevision::JustWritten)
     }
 
-    /// Handles a new revision whose name is taken. A revision with the same template
-    /// is ours or about to be adopted; otherwise the next name is another one.
+    /// Decides what to do if the name of a new revision is already taken.
+    ///
+    /// If the existing revision has the same template, and belongs to this workload or can be
+    /// adopted, the cache is only stale. The pass then fails and is retried. Otherwise, the
+    /// collision count increases, so that the next revision gets another name.
     async fn resolve_collision(
         &self,
         owner: &O,
@@ -178,7 +189,7 @@ impl<O: RevisionedWorkload> RevisionControl<O> {
         Ok(NewestRevision::Collision(owner.collision_count().unwrap_or(0).saturating_add(1)))
     }
 
-    /// Deletes old revisions beyond the limit that are not in use.
+    /// Deletes the oldest unused revisions that exceed the workload's history limit.
     pub(crate) async fn delete_old_revisions(
         &self,
         owner: &O,

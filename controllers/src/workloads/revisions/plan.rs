@@ -1,4 +1,4 @@
-//! Plans changes to the revisions of a workload. Pure.
+//! Plans the changes to the ControllerRevisions of a workload. This module does no I/O.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -19,21 +19,24 @@ use crate::framework::error::Error;
 use crate::framework::meta;
 use crate::workloads::deployment::template_hash;
 
-/// Annotation of `kubectl apply`. Revisions do without it: it repeats the template.
+/// The annotation that `kubectl apply` writes. It is not copied to revisions, because it would
+/// repeat the pod template.
 const LAST_APPLIED_ANNOTATION: &str = "kubectl.kubernetes.io/last-applied-configuration";
 
-/// The next change to the revisions.
+/// The write that is needed so that a workload's newest revision has the current pod template.
 #[derive(Debug, PartialEq)]
 pub(super) enum RevisionChange {
-    /// None: the newest revision has the current template.
+    /// No write is needed, because this revision is the newest and has the current template.
     UpToDate(Arc<ControllerRevision>),
-    /// An earlier revision has the current template and takes this number.
+    /// This earlier revision has the current template. It gets this number, which makes it the
+    /// newest revision.
     Renumber(Arc<ControllerRevision>, i64),
-    /// No revision has the current template: create this one.
+    /// No revision has the current template, so this revision must be created.
     Create(Box<ControllerRevision>),
 }
 
-/// Compares the workload's template with the observed revisions.
+/// Compares the workload's pod template with the `observed` revisions, and decides whether a
+/// revision must be created or renumbered.
 pub(super) fn plan_revision_change<O: RevisionedWorkload>(
     owner: &O,
     observed: &[Arc<ControllerRevision>],
@@ -82,12 +85,14 @@ pub(super) fn plan_revision_change<O: RevisionedWorkload>(
     Ok(RevisionChange::Create(Box::new(revision)))
 }
 
-/// Whether pods can be made from the revision. A stored one may have too long a name.
+/// Returns whether pods can be created from the revision. A stored revision may have a name that is
+/// too long for the label of a pod.
 pub(crate) fn has_usable_name<O: RevisionedWorkload>(revision: &ControllerRevision) -> bool {
     meta::name(&revision.metadata).len() <= O::MAX_REVISION_NAME_LENGTH
 }
 
-/// Unused revisions beyond the limit, oldest first.
+/// Returns the unused revisions that exceed the history `limit`, oldest first. The default limit is
+/// 10.
 pub(super) fn plan_revision_cleanup(
     limit: Option<i32>,
     observed: &[Arc<ControllerRevision>],
@@ -95,13 +100,14 @@ pub(super) fn plan_revision_cleanup(
 ) -> Vec<Arc<ControllerRevision>> {
     let mut unused: Vec<_> = observed.iter().filter(|revision| !is_used(revision)).collect();
     unused.sort_by_key(|revision| revision.revision);
-    // A negative limit keeps all.
+    // A negative limit keeps all revisions.
     let revisions_to_keep = usize::try_from(limit.unwrap_or(10)).unwrap_or(usize::MAX);
     let surplus_count = unused.len().saturating_sub(revisions_to_keep);
     unused.into_iter().take(surplus_count).cloned().collect()
 }
 
-/// The pod template that a revision restores.
+/// Decodes the pod template that is stored in a revision. Returns `None` if the revision contains
+/// no valid template.
 pub(crate) fn revision_pod_template(revision: &ControllerRevision) -> Option<PodTemplateSpec> {
     decode_template_from_patch(&revision.data.as_ref()?.0)
 }
@@ -110,7 +116,8 @@ fn decode_template_from_patch(patch: &Value) -> Option<PodTemplateSpec> {
     skiff_codec::decode(patch.pointer("/spec/template")?).ok()
 }
 
-/// The patch that restores the template, as `kubectl` applies it.
+/// Builds the patch that a revision stores. `kubectl rollout undo` applies this patch to restore
+/// the pod template.
 fn template_patch(template: &PodTemplateSpec) -> Result<Value, Error> {
     let mut template = serde_json::to_value(template)
         .map_err(|err| Error::Invalid(format!("pod template: {err}")))?;
@@ -118,15 +125,16 @@ fn template_patch(template: &PodTemplateSpec) -> Result<Value, Error> {
     Ok(json!({ "spec": { "template": template } }))
 }
 
-/// Whether a revision's patch restores an equal template, maybe spelled differently.
+/// Returns whether a revision's patch restores a pod template that is equivalent to `template`. The
+/// two templates may be written differently, for example with empty values.
 fn patch_restores_template(patch: &Value, template: &PodTemplateSpec) -> bool {
     let Some(stored) = decode_template_from_patch(patch) else { return false };
     let has_same_metadata = equal(&*or_default(&stored.metadata), &*or_default(&template.metadata));
     has_same_metadata && same_spec(&or_default(&stored.spec), &or_default(&template.spec))
 }
 
-/// The annotations of a revision. `kubectl rollout history` shows
-/// `kubernetes.io/change-cause`.
+/// Returns the workload's annotations that are copied to a new revision. For example,
+/// `kubectl rollout history` shows the annotation `kubernetes.io/change-cause`.
 fn revision_annotations(owner: &ObjectMeta) -> Option<BTreeMap<String, String>> {
     let mut annotations = owner.annotations.clone()?;
     annotations.remove(LAST_APPLIED_ANNOTATION);

@@ -1,8 +1,9 @@
-//! Identities of a StatefulSet's pods: names, ordinals, labels and claims. Pure.
+//! Derives the stable identity of a StatefulSet's pods: their names, ordinals, labels and claims.
+//! This module does no I/O.
 //!
-//! The pod of ordinal 2 of the set `web` is always `web-2`, and its claim for the
-//! template `data` is `data-web-2`. A pod that replaces another one finds its
-//! volumes by these names.
+//! In the StatefulSet `web`, the pod with the ordinal 2 is always `web-2`. Its claim for the
+//! template `data` is `data-web-2`. Because these names never change, a replacement pod finds the
+//! volumes of the pod that it replaces.
 
 use k8s_openapi::api::apps::v1::{StatefulSet, StatefulSetSpec};
 use k8s_openapi::api::core::v1::{
@@ -15,42 +16,44 @@ use crate::framework::meta;
 use crate::framework::pods;
 use crate::workloads::revisions::REVISION_LABEL;
 
-/// Label of a pod for its own name. A service may select a single pod by it.
+/// The pod label that contains the pod's name. A Service can use this label to select a single pod.
 const POD_NAME_LABEL: &str = "statefulset.kubernetes.io/pod-name";
-/// Label of a pod for its ordinal.
+/// The pod label that contains the pod's ordinal.
 const POD_INDEX_LABEL: &str = "apps.kubernetes.io/pod-index";
 
 pub(super) fn pod_name(set: &str, ordinal: i32) -> String {
     format!("{set}-{ordinal}")
 }
 
-/// The pod's name, cut before its ordinal if it is too long for a host name or a label.
+/// Returns the pod's name in a form that fits into a host name or a label value. If the name is too
+/// long, the part before the ordinal is shortened.
 fn host_name_for_pod(pod: &str) -> String {
     let (set, ordinal) = pod.rsplit_once('-').unwrap_or_default();
     meta::derived_name(set, ordinal, meta::LONGEST_LABEL)
 }
 
-/// The ordinal in the name of a pod of `set`.
+/// Returns the ordinal in the pod name `pod`, or `None` if the StatefulSet `set` would not give
+/// this name to a pod.
 pub(super) fn ordinal_in_pod_name(set: &str, pod: &str) -> Option<i32> {
     let (owner, ordinal) = split_off_ordinal(pod)?;
     (owner == set).then_some(ordinal)
 }
 
-/// Splits the name of a pod into those of its set and its ordinal. `web-01` has no
-/// ordinal: the set would never give this name.
+/// Splits a pod name such as `web-1` into the StatefulSet's name and the ordinal. Returns `None`
+/// for a name such as `web-01`, because a StatefulSet would never give this name to a pod.
 pub(super) fn split_off_ordinal(pod: &str) -> Option<(&str, i32)> {
     let (set, digits) = pod.rsplit_once('-')?;
     let ordinal: i32 = digits.parse().ok()?;
     (ordinal.to_string() == digits).then_some((set, ordinal))
 }
 
-/// Name of the claim that an ordinal has for a template.
+/// Returns the name of the claim that the pod with this `ordinal` gets from the claim `template`.
 pub(super) fn claim_name(set: &str, template: &PersistentVolumeClaim, ordinal: i32) -> String {
     format!("{}-{set}-{ordinal}", meta::name(&template.metadata))
 }
 
-/// Names of the sets of which a claim of this name may be, as far as the name tells:
-/// `data-web-db-0` may be of `web-db` or `db`.
+/// Returns the names of all StatefulSets to which a claim could belong, judging only by the claim's
+/// name. For example, `data-web-db-0` could belong to `web-db` or to `db`.
 pub(super) fn possible_set_names(claim: &str) -> impl Iterator<Item = &str> {
     let stem = split_off_ordinal(claim).map(|(stem, _)| stem).unwrap_or_default();
     stem.match_indices('-').filter_map(|(position, _)| stem.get(position.saturating_add(1)..))
@@ -61,7 +64,8 @@ pub(super) fn claim_templates(set: &StatefulSet) -> &[PersistentVolumeClaim] {
     templates.map(Vec::as_slice).unwrap_or_default()
 }
 
-/// The claim that an ordinal has for a template.
+/// Builds the PersistentVolumeClaim that the pod with this `ordinal` gets from the claim
+/// `template`.
 pub(super) fn build_claim(
     set: &StatefulSet,
     template: &PersistentVolumeClaim,
@@ -90,7 +94,8 @@ pub(super) fn build_claim(
     }
 }
 
-/// The pod of an ordinal, made from the template of a revision.
+/// Builds the pod with this `ordinal` from `template`. `revision` is the name of the revision that
+/// contains the template.
 pub(super) fn build_pod(
     set: &StatefulSet,
     spec: &StatefulSetSpec,
@@ -119,7 +124,8 @@ pub(super) fn build_pod(
     pod
 }
 
-/// Adds the claims to a pod's volumes. Each replaces a volume of its name.
+/// Adds one volume for each claim template to the front of `volumes`. An existing volume with the
+/// name of a claim template is removed.
 fn add_claim_volumes(
     set: &str,
     templates: &[PersistentVolumeClaim],
@@ -140,7 +146,8 @@ fn add_claim_volumes(
     volumes.splice(0..0, claims);
 }
 
-/// The labels that tell a pod from the others of its set.
+/// Returns the labels that distinguish a pod from the other pods of its StatefulSet: its name and
+/// its ordinal.
 pub(super) fn identity_labels(pod: &str, ordinal: i32) -> [(String, String); 2] {
     [
         (POD_NAME_LABEL.to_owned(), host_name_for_pod(pod)),
@@ -148,7 +155,7 @@ pub(super) fn identity_labels(pod: &str, ordinal: i32) -> [(String, String); 2] 
     ]
 }
 
-/// Whether the pod has its identity labels.
+/// Returns whether the pod has the correct labels for its name and its ordinal.
 pub(super) fn has_identity_labels(pod: &Pod, ordinal: i32) -> bool {
     let labels = meta::labels(&pod.metadata);
     identity_labels(meta::name(&pod.metadata), ordinal)

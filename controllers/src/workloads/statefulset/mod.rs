@@ -1,16 +1,19 @@
-//! StatefulSet controller: keeps pods with stable names and volume claims of their own.
+//! The StatefulSet controller runs pods that have stable names and their own
+//! PersistentVolumeClaims.
 //!
-//! Reads StatefulSets, their pods, claims and ControllerRevisions. Writes pods, claims,
-//! ControllerRevisions and the sets' `status`, nothing else. It never deletes a claim:
-//! the garbage collector does, if the set's retention policy gives the claim an owner.
+//! It reads StatefulSets, their pods, claims and ControllerRevisions. It writes only pods, claims,
+//! ControllerRevisions and the `status` of StatefulSets. It never deletes a claim. The garbage
+//! collector deletes a claim if the StatefulSet's retention policy has given the claim an owner.
 //!
-//! The API server allows one pod per name, so there are never two pods of one ordinal,
-//! whatever a controller with an outdated cache asks for. A new pod is created only when
-//! the old one is gone. The status is written before the pods: after a change of leader
-//! in the middle of an update, the next one reads there which revision is current.
+//! The API server allows only one pod with each name. So there are never two pods for one ordinal,
+//! even if a controller with a stale cache requests a second pod. A new pod is created only when
+//! the old pod is gone.
 //!
-//! Left out: a pod that is adopted without the set's claims keeps its volumes until it
-//! is replaced, since volumes of a pod cannot change.
+//! The status is written before the pods. If the leader changes in the middle of an update, the
+//! next leader can then read the current revision from the status.
+//!
+//! Limitation: the volumes of a pod cannot change. So an adopted pod that lacks the StatefulSet's
+//! claims keeps its volumes until the pod is replaced.
 
 mod identity;
 mod plan;
@@ -61,27 +64,28 @@ use crate::workloads::revisions::{
 };
 
 const COMPONENT: &str = "statefulset-controller";
-/// Longest time until a failed pod is replaced. Short, because no other pod does its
-/// work.
+/// The longest back-off before a failed pod is replaced. It is short, because no other pod can do
+/// the work of the failed pod.
 const MAX_BACK_OFF: Duration = Duration::from_secs(60);
 
-/// Uid and generation of a set, and an ordinal: a new template starts without a
-/// back-off.
+/// The key of a failed pod's back-off: the StatefulSet's UID, its generation, and the pod's
+/// ordinal. A new template therefore starts without a back-off.
 type BackOffKey = (String, i64, i32);
 
+/// The StatefulSet controller.
 pub(crate) struct StatefulSets {
     context: Context,
     pods: PodControl,
-    /// Writes to the sets themselves.
+    /// This controller's writes to StatefulSets that the cache does not show yet.
     stateful_set_expectations: Expectations<Key>,
-    /// Writes to their claims.
+    /// This controller's writes to the claims of each StatefulSet that the cache does not show yet.
     claim_expectations: Expectations<Key>,
     revisions: RevisionControl<StatefulSet>,
     failures: Mutex<PodFailures<BackOffKey>>,
 }
 
 impl StatefulSets {
-    /// The controller and the queue that the caches feed.
+    /// Creates the controller and its work queue. Changes in the caches add keys to the queue.
     pub(crate) fn new(context: &Context) -> (Arc<Self>, Queue<Key>) {
         let queue = Queue::new();
         let caches = &context.caches;
@@ -89,7 +93,8 @@ impl StatefulSets {
         queue.owns::<StatefulSet>(&caches.pods);
         queue.owns::<StatefulSet>(&caches.controller_revisions);
         queue.adopts(&caches.pods, &caches.stateful_sets, would_adopt_pod);
-        // A pod of somebody else may have blocked a name.
+        // A pod that the StatefulSet does not own may have occupied the name of one of its pods. So
+        // queue the StatefulSet whenever a pod with such a name is removed.
         let sets = caches.stateful_sets.clone();
         queue.watches(&caches.pods, move |old, new| {
             let (Some(removed_pod), None) = (old, new) else { return None };
@@ -112,13 +117,16 @@ impl StatefulSets {
         (Arc::new(controller), queue)
     }
 
-    /// Key under which the failures of an ordinal's pod are counted.
+    /// Returns the key under which the failures of the pod with this `ordinal` are counted.
     fn back_off_key(set: &StatefulSet, ordinal: i32) -> BackOffKey {
         (meta::uid(&set.metadata).to_owned(), set.metadata.generation.unwrap_or(0), ordinal)
     }
 
-    /// Longest time until the caches show the writes of the last pass. `candidates` are
-    /// the set's pods, as of the revision `pod_revision`.
+    /// Returns the longest time to wait until the caches show the writes of the previous pass, or
+    /// `None` if the pass may run now.
+    ///
+    /// The array contains the revisions of the three caches. `candidates` are the StatefulSet's
+    /// pods as of `pod_revision`.
     fn time_to_wait_for_caches(
         &self,
         key: &Key,
@@ -172,6 +180,8 @@ impl Controller for StatefulSets {
         if let Some(wait) = self.time_to_wait_for_caches(key, cache_revisions, &candidates) {
             return Ok(Next::After(wait));
         }
+        // Adopt and release pods. Only pods whose names contain an ordinal can belong to the
+        // StatefulSet.
         let Some(spec) = &set.spec else { return Ok(Next::OnChange) };
         let selector = meta::selector(&spec.selector)?;
         let ordinal_of_pod = |pod: &Pod| ordinal_in_pod_name(&key.name, meta::name(&pod.metadata));
@@ -263,13 +273,14 @@ impl Controller for StatefulSets {
     }
 }
 
-/// Applies the plan of one pass.
+/// Performs the writes that one pass has planned for a StatefulSet.
 struct PlanExecutor<'a> {
     controller: &'a StatefulSets,
     key: &'a Key,
     set: &'a StatefulSet,
     spec: &'a StatefulSetSpec,
-    /// The revision from which the pods below the partition are made.
+    /// The revision from before the update. Pods with an ordinal below the update's partition are
+    /// created from this revision.
     current_revision: &'a ControllerRevision,
     pods: OwnedPods<'a>,
 }
@@ -295,7 +306,8 @@ impl PlanExecutor<'_> {
                 repair => repairs.push(repair),
             }
         }
-        // A claim has to belong to its surplus pod before the pod is deleted.
+        // Do the repairs first. The claim of a surplus pod must get its owner reference before the
+        // pod is deleted.
         let repair_results =
             join_all(repairs.into_iter().map(|repair| self.apply_repair_step(repair))).await;
         repair_results.into_iter().collect::<Result<(), _>>()?;
@@ -311,6 +323,8 @@ impl PlanExecutor<'_> {
         failed_pods_result.and(delete_result)
     }
 
+    /// Applies a step that repairs the claims or the labels of an existing pod. Ignores all other
+    /// steps.
     async fn apply_repair_step(&self, step: PlanStep) -> Result<(), Error> {
         match step {
             PlanStep::CreateClaims(ordinal) => self.create_missing_claims(ordinal).await.map(drop),
@@ -330,7 +344,8 @@ impl PlanExecutor<'_> {
         }
     }
 
-    /// Creates the pod of an ordinal, after its claims.
+    /// Creates the missing claims of `ordinal`, and then creates its pod from the template of
+    /// `revision`.
     async fn create_pod_with_claims(
         &self,
         ordinal: i32,
@@ -352,7 +367,8 @@ impl PlanExecutor<'_> {
         self.pods.create_one(build_pod(self.set, self.spec, template, &revision, ordinal)).await
     }
 
-    /// Creates the missing claims of an ordinal.
+    /// Creates the claims of `ordinal` that do not exist yet. Fails if one of the claims is
+    /// terminating.
     async fn create_missing_claims(&self, ordinal: i32) -> Result<CreateOutcome, Error> {
         let pod = pod_name(&self.key.name, ordinal);
         for template in claim_templates(self.set) {
@@ -396,7 +412,7 @@ impl PlanExecutor<'_> {
                 self.pods.record_owner_event(Normal, reasons::SUCCESSFUL_CREATE, message);
                 Ok(CreateOutcome::Exists)
             }
-            // The cache lags behind.
+            // The claim already exists, but the cache does not show it yet.
             Err(err) if is_already_exists(&err) => Ok(CreateOutcome::Exists),
             Err(err) if is_namespace_terminating(&err) => Ok(CreateOutcome::NamespaceTerminating),
             Err(err) => {
@@ -412,7 +428,7 @@ impl PlanExecutor<'_> {
         }
     }
 
-    /// Gives a pod its identity labels back.
+    /// Restores the labels that contain the pod's name and its ordinal.
     async fn restore_identity_labels(&self, ordinal: i32, pod: &Pod) -> Result<(), Error> {
         let name = meta::name(&pod.metadata);
         let labels: BTreeMap<String, String> = identity_labels(name, ordinal).into_iter().collect();
@@ -429,7 +445,7 @@ impl PlanExecutor<'_> {
 
 impl RevisionedWorkload for StatefulSet {
     const HASH_LABEL: &'static str = "controller.kubernetes.io/hash";
-    /// Pods have the name of their revision in a label.
+    /// Each pod has the name of its revision in a label, so the name must fit into a label value.
     const MAX_REVISION_NAME_LENGTH: usize = meta::LONGEST_LABEL;
 
     fn template(&self) -> Option<&PodTemplateSpec> {
@@ -445,14 +461,15 @@ impl RevisionedWorkload for StatefulSet {
     }
 }
 
-/// Whether the set adopts the pod if it has no controller.
+/// Returns whether the StatefulSet would adopt the pod if the pod had no controller. Both the pod's
+/// name and its labels must match.
 fn would_adopt_pod(set: &StatefulSet, pod: &Pod) -> bool {
     let selector = set.spec.as_ref().and_then(|spec| meta::selector(&spec.selector).ok());
     ordinal_in_pod_name(meta::name(&set.metadata), meta::name(&pod.metadata)).is_some()
         && selector.is_some_and(|selector| meta::selects(&selector, &pod.metadata))
 }
 
-/// The sets that have a template for a claim of this name.
+/// Returns the keys of the StatefulSets that would give the name of `claim` to one of their claims.
 fn stateful_sets_for_claim(sets: &Cache<StatefulSet>, claim: &PersistentVolumeClaim) -> Vec<Key> {
     let namespace = meta::namespace(&claim.metadata);
     let name = meta::name(&claim.metadata);
@@ -471,6 +488,8 @@ fn stateful_sets_for_claim(sets: &Cache<StatefulSet>, claim: &PersistentVolumeCl
     keys
 }
 
+/// Returns the message of the Event for an action on a pod, in the words that Kubernetes uses for
+/// StatefulSets.
 fn pod_event_message(action: PodAction, pod: &str, set: &str, error: Option<&str>) -> String {
     let verb = match action {
         PodAction::Create => "Create",

@@ -1,20 +1,26 @@
-//! Plans the next writes for a StatefulSet, and its status. Pure.
+//! Plans the next writes for a StatefulSet, and computes its status. This module does no I/O.
 //!
-//! An ordered set (`OrderedReady`) takes one step at a time. It creates and replaces
-//! pods from the lowest ordinal up, each once all before it are available. Then it
-//! deletes surplus pods from the highest ordinal down, and only then updates pods. A
-//! parallel set does all this at once.
+//! An ordered StatefulSet (`OrderedReady`) takes one step at a time:
 //!
-//! A rolling update deletes outdated pods from the highest ordinal down, as many at a
-//! time as `maxUnavailable` allows. Outdated pods that are not ready go first, within
-//! the same bound: in a parallel set they would never become available by waiting.
-//! An ordered set waits for such a pod, unless none of its containers has ever started.
+//! 1. It creates and replaces pods from the lowest ordinal up. Each pod waits until all pods before
+//!    it are available.
+//! 2. It deletes surplus pods from the highest ordinal down.
+//! 3. Only then does it update pods.
 //!
-//! An unready pod may be waiting for another pod of the set, as a replica waits for its primary.
-//! So a pod that is known to be broken does not wait for its turn behind such a pod.
+//! A parallel StatefulSet (`Parallel`) does all of this at once.
 //!
-//! Without `rollingUpdate`, a pod that the update has not reached comes back with the old
-//! template only while an updated pod is unavailable. Kubernetes uses it during the whole update.
+//! A rolling update deletes outdated pods from the highest ordinal down, as many at a time as
+//! `maxUnavailable` allows. Outdated pods that are not ready are deleted first, within the same
+//! limit, because in a parallel StatefulSet waiting would never make them available. An ordered
+//! StatefulSet waits for such a pod, unless none of the pod's containers has ever started.
+//!
+//! An unready pod may be waiting for another pod of the StatefulSet, as a database replica waits
+//! for its primary. So a pod that is known to be broken is replaced without waiting for such an
+//! unready pod.
+//!
+//! The update strategy may lack the field `rollingUpdate`. A deleted pod that the update has not
+//! reached is then recreated with the old template, but only while an updated pod is unavailable.
+//! Kubernetes uses the old template during the whole update.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -37,51 +43,56 @@ use crate::workloads::deployment::{Rounding, resolve_int_or_percent};
 use crate::workloads::pod_control::MAX_PODS_PER_PASS;
 use crate::workloads::revisions::REVISION_LABEL;
 
-/// The observed state of a set.
+/// The observed state of a StatefulSet, its pods and its claims. This is the input of a plan.
 pub(super) struct ObservedState<'a> {
     pub(super) set: &'a StatefulSet,
     pub(super) spec: &'a StatefulSetSpec,
-    /// Name of the revision from which the pods below the partition are made.
+    /// The name of the revision from before the update. Pods with an ordinal below the update's
+    /// partition are created from this revision.
     pub(super) current_revision: &'a str,
-    /// Name of the revision with the set's template.
+    /// The name of the revision that contains the pod template in the StatefulSet's spec.
     pub(super) update_revision: &'a str,
-    /// The set's pods by ordinal.
+    /// The StatefulSet's pods. The key is the pod's ordinal.
     pub(super) pods: &'a BTreeMap<i32, Arc<Pod>>,
-    /// Looks up a claim by name.
+    /// Looks up a PersistentVolumeClaim in the StatefulSet's namespace by its name.
     pub(super) find_claim: &'a (dyn Fn(&str) -> Option<Arc<PersistentVolumeClaim>> + Sync),
-    /// Remaining back-off of a failed pod.
+    /// Returns the time until the failed pod with the given ordinal may be replaced, or `None` if
+    /// it may be replaced now.
     pub(super) remaining_back_off: &'a (dyn Fn(i32) -> Option<Duration> + Sync),
     pub(super) now: Timestamp,
 }
 
+/// One write in the plan for a StatefulSet.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) enum PlanStep {
-    /// Create the pod of this ordinal from the revision of this name, after its claims.
+    /// Create the missing claims of this ordinal. Then create its pod from the revision with this
+    /// name.
     CreatePod(i32, String),
-    /// Create the missing claims of an ordinal whose pod is pending.
+    /// Create the missing claims of this ordinal, whose pod already exists and is pending.
     CreateClaims(i32),
-    /// Give the pod of this ordinal its identity labels back.
+    /// Restore the labels that contain the name and the ordinal of this pod.
     RestoreLabels(i32, Arc<Pod>),
-    /// Set the owners of a claim.
+    /// Replace the owner references of this claim with these references.
     SetClaimOwners(Arc<PersistentVolumeClaim>, Vec<OwnerReference>),
-    /// Delete the failed pod of this ordinal, which the next pass replaces.
+    /// Delete the failed pod with this ordinal. A later pass creates its replacement.
     DeleteFailedPod(i32, Arc<Pod>),
-    /// Delete a pod that is surplus or outdated.
+    /// Delete a pod that the StatefulSet no longer needs, or that has an outdated template.
     DeletePod(Arc<Pod>),
 }
 
-/// The next writes, and the time until another pass is needed without an event.
+/// The writes of one pass for a StatefulSet, and the time until another pass is needed even if
+/// nothing changes.
 #[derive(Debug, Default, PartialEq)]
 pub(super) struct StatefulSetPlan {
     pub(super) steps: Vec<PlanStep>,
     pub(super) next_pass_in: Option<Duration>,
 }
 
-/// Plans the next writes.
+/// Compares the StatefulSet's spec with its pods and claims, and plans the writes of one pass.
 pub(super) fn plan_stateful_set(view: &ObservedState<'_>) -> StatefulSetPlan {
     let mut plan = StatefulSetPlan::default();
-    // This waits for nothing: a pod that was surplus a moment ago still owns its claims,
-    // and would take them with it.
+    // Correct the owners of the claims first, without waiting for any pod. A pod that was surplus a
+    // moment ago still owns its claims, so its deletion would delete the claims too.
     for (ordinal, pod) in view.pods.range(view.desired_ordinals()) {
         plan.plan_claim_owners(view, *ordinal, pod);
     }
@@ -104,13 +115,13 @@ impl ObservedState<'_> {
         self.spec.pod_management_policy.as_deref() != Some("Parallel")
     }
 
-    /// The ordinals that the set wants.
+    /// Returns the ordinals for which the StatefulSet should have a pod.
     fn desired_ordinals(&self) -> Range<i32> {
         let first = self.spec.ordinals.as_ref().and_then(|ordinals| ordinals.start).unwrap_or(0);
         first..first.saturating_add(self.spec.replicas.unwrap_or(1))
     }
 
-    /// Settings of rolling updates; `None` if the user deletes outdated pods.
+    /// Returns the settings for rolling updates, or `None` if the update strategy is `OnDelete`.
     fn rolling_update_settings(&self) -> Option<RollingUpdateStatefulSetStrategy> {
         let strategy = self.spec.update_strategy.as_ref();
         if strategy.and_then(|strategy| strategy.type_.as_deref()) == Some("OnDelete") {
@@ -120,7 +131,8 @@ impl ObservedState<'_> {
         Some(settings.unwrap_or_default())
     }
 
-    /// The ordinals that an update changes.
+    /// Returns the ordinals whose pods an update replaces. These are the desired ordinals from the
+    /// partition upwards.
     fn ordinals_to_update(&self) -> Range<i32> {
         let Range { start, end } = self.desired_ordinals();
         let partition =
@@ -128,8 +140,11 @@ impl ObservedState<'_> {
         start.saturating_add(partition).min(end)..end
     }
 
-    /// Whether the update waits for a new pod and has not reached this ordinal. In a strategy
-    /// that names no partition, such a pod comes back with its old template.
+    /// Returns whether a missing pod with this `ordinal` is recreated with the old template.
+    ///
+    /// This happens only if the update strategy has no `rollingUpdate` field. In addition, the
+    /// update must not have reached this ordinal, and must be waiting for an updated pod to become
+    /// available.
     fn is_recreated_with_old_template(&self, ordinal: i32) -> bool {
         let has_no_partition = self.spec.update_strategy.as_ref().is_some_and(|strategy| {
             strategy.type_.as_deref() == Some("RollingUpdate") && strategy.rolling_update.is_none()
@@ -144,8 +159,9 @@ impl ObservedState<'_> {
         is_next_pod_old && higher_pods.any(|pod| !self.is_outdated(pod) && !self.is_available(pod))
     }
 
-    /// Whether an ordered set replaces this pod instead of waiting for it, as after a mistyped
-    /// image. A pod that has never run has nothing to lose.
+    /// Returns whether an ordered StatefulSet replaces an outdated pod that has never run, instead
+    /// of waiting for the pod. An example is a pod with a mistyped image name. Such a pod has no
+    /// state to lose.
     fn should_replace_stuck_pod(&self, ordinal: i32, pod: &Pod) -> bool {
         let is_candidate = self.is_ordered()
             && self.is_outdated(pod)
@@ -167,37 +183,42 @@ impl ObservedState<'_> {
         has_update_reached_pod || self.may_start_with_new_template(ordinal, pod)
     }
 
-    /// Whether this pod cannot start, and a pod with the new template might.
+    /// Returns whether `pod` cannot start, while a replacement with the new template might start.
     fn may_start_with_new_template(&self, ordinal: i32, pod: &Pod) -> bool {
-        // While an updated pod has not started either, the new template may be the broken one.
+        // If an updated pod has not started either, the new template itself may be broken.
         let mut others = self.pods.range(self.desired_ordinals()).map(|(_, other)| other);
         let is_update_in_doubt =
             others.any(|other| !self.is_outdated(other) && has_never_run(other));
-        // A pod that comes back with its old template would be deleted again and again.
+        // If the replacement got the old template again, the controller would delete it again and
+        // again.
         let keeps_old_template = self.is_recreated_with_old_template(ordinal + 1);
         cannot_start(pod, self.spec.template.spec.as_ref())
             && !is_update_in_doubt
             && !keeps_old_template
     }
 
-    /// Whether the unavailable ordinal `ahead` delays the replacement of `pod`, which is outdated
-    /// and unready.
+    /// Returns whether the replacement of `pod` must wait for the ordinal `ahead`. `pod` is
+    /// outdated and unready. `ahead` has no available pod, and comes earlier in the order of the
+    /// update.
     fn delays_replacement(&self, ahead: i32, pod: &Pod) -> bool {
         let Some(other) = self.pods.get(&ahead) else { return true };
         if !pods::is_active(other) {
             return true;
         }
-        // The user has given up the template of a failed update, by a rollback or a correction.
+        // The pod has the template of a failed update, which the user has abandoned with a rollback
+        // or a correction.
         let is_abandoned = pod_revision_name(pod) != self.current_revision;
         let is_broken = is_crashing(pod) || cannot_start(pod, self.spec.template.spec.as_ref());
         let needs_repair = is_abandoned && is_broken;
         if self.is_outdated(other) {
-            // A pod that the failed update never reached may be unready only because it needs `pod`.
+            // If the failed update never reached the other pod, that pod may be unready only
+            // because it depends on `pod`.
             let was_never_reached = pod_revision_name(other) == self.current_revision;
             return !(needs_repair && was_never_reached);
         }
-        // The other pod has the right template, and may also be unready only because it needs `pod`.
-        // If it is newer than `pod`, it may instead be a replacement that is still starting.
+        // The other pod has the desired template, and may also be unready only because it depends
+        // on `pod`. But if the other pod is newer than `pod`, it may be a replacement that is still
+        // starting.
         let is_rollback = self.current_revision == self.update_revision;
         let is_newer = other.metadata.creation_timestamp > pod.metadata.creation_timestamp;
         let was_never_reached = is_rollback && !is_newer;
@@ -224,14 +245,15 @@ impl ObservedState<'_> {
     }
 }
 
-/// Name of the revision from which the pod was made.
+/// Returns the name of the revision from which the pod was created, or an empty string if the pod
+/// lacks the label.
 pub(super) fn pod_revision_name(pod: &Pod) -> &str {
     meta::label(&pod.metadata, REVISION_LABEL).unwrap_or_default()
 }
 
 impl StatefulSetPlan {
-    /// Creates and repairs the pods that the set wants. Returns whether to go on with
-    /// surplus and outdated ones.
+    /// Plans to create or repair the pod of each desired ordinal. Returns whether this pass may
+    /// continue with the surplus pods and the outdated pods.
     fn plan_desired_pods(&mut self, view: &ObservedState<'_>) -> bool {
         for ordinal in view.desired_ordinals() {
             let is_available = match view.pods.get(&ordinal) {
@@ -268,7 +290,8 @@ impl StatefulSetPlan {
         self.steps.push(PlanStep::CreatePod(ordinal, revision.to_owned()));
     }
 
-    /// Repairs an existing pod. Returns whether it is available.
+    /// Plans to delete an existing pod if it has finished or is stuck, and otherwise to repair its
+    /// claims and labels. Returns whether the pod is available.
     fn plan_existing_pod(
         &mut self,
         view: &ObservedState<'_>,
@@ -305,8 +328,8 @@ impl StatefulSetPlan {
         view.is_available(pod)
     }
 
-    /// Deletes the pods that the set no longer wants. Returns whether to go on with
-    /// outdated ones.
+    /// Plans to delete the pods whose ordinals are no longer desired. Returns whether this pass may
+    /// continue with the outdated pods.
     fn plan_scale_down(&mut self, view: &ObservedState<'_>) -> bool {
         let surplus: Vec<(i32, &Arc<Pod>)> = view
             .pods
@@ -317,8 +340,10 @@ impl StatefulSetPlan {
         for (ordinal, pod) in &surplus {
             self.plan_claim_owners(view, *ordinal, pod);
         }
-        // An ordered set waits for unavailable pods, except for the lowest one: the
-        // others may need all that are left. A pod that has ended would never come back.
+        // An ordered StatefulSet waits until a surplus pod is available before it deletes the pod,
+        // with two exceptions. It does not wait for the lowest unavailable pod, because the other
+        // pods may need all pods that are left. It also does not wait for a finished pod, which
+        // would never become available.
         let may_become_available = |pod: &Pod| !view.is_available(pod) && !pods::is_terminal(pod);
         let lowest_unavailable = surplus.iter().find(|(_, pod)| may_become_available(pod));
         let lowest_unavailable_ordinal = lowest_unavailable.map(|(ordinal, _)| *ordinal);
@@ -339,7 +364,8 @@ impl StatefulSetPlan {
         true
     }
 
-    /// Deletes outdated pods for their successors.
+    /// Plans to delete outdated pods, as far as `maxUnavailable` allows. Later passes recreate the
+    /// pods with the new template.
     fn plan_rolling_update(&mut self, view: &ObservedState<'_>) {
         let ordinals_to_update = view.ordinals_to_update();
         let desired_replicas = i32::try_from(view.desired_ordinals().len()).unwrap_or(i32::MAX);
@@ -396,6 +422,8 @@ impl StatefulSetPlan {
         }
     }
 
+    /// Plans to correct the owner references of the pod's claims, according to the retention
+    /// policy.
     fn plan_claim_owners(&mut self, view: &ObservedState<'_>, ordinal: i32, pod: &Pod) {
         let set_name = meta::name(&view.set.metadata);
         let is_surplus = !view.desired_ordinals().contains(&ordinal);
@@ -414,8 +442,8 @@ impl StatefulSetPlan {
     }
 }
 
-/// The status that follows from the pods, and the time until it changes without an
-/// event.
+/// Computes the StatefulSet's status from its pods. Also returns the time until the next pod
+/// becomes available, because the status then changes without a watch event.
 pub(super) fn plan_status(view: &ObservedState<'_>) -> (StatefulSetStatus, Option<Duration>) {
     let stored_status = view.set.status.as_ref();
     let mut replicas = 0_i32;

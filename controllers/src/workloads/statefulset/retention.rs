@@ -1,10 +1,13 @@
-//! Owner references of claims, which follow from
-//! `persistentVolumeClaimRetentionPolicy`. Pure.
+//! Decides which owner references the claims of a StatefulSet get, according to its
+//! `persistentVolumeClaimRetentionPolicy`. This module does no I/O.
 //!
-//! The garbage collector deletes a claim with its owner. A claim that is to go with
-//! the set belongs to the set. A claim that is to go when the set is scaled down
-//! belongs to its pod as soon as that pod is surplus. A claim that stays has no
-//! owner.
+//! The garbage collector deletes a claim when the claim's owner is deleted. So the owner decides
+//! how long a claim exists:
+//!
+//! - If the claim should be deleted with the StatefulSet, the StatefulSet owns the claim.
+//! - If the claim should be deleted when the StatefulSet is scaled down, the claim's pod becomes
+//!   the owner as soon as the pod is surplus.
+//! - If the claim should be kept, it has no owner.
 
 use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
@@ -12,8 +15,8 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 
 use crate::framework::meta;
 
-/// The owner references that a claim of `pod` should have; `None` when it has them.
-/// `is_surplus` says that the set no longer wants the pod.
+/// Returns the owner references that a claim of `pod` should have, or `None` if the claim needs no
+/// change. `is_surplus` is true if the StatefulSet no longer needs the pod.
 pub(super) fn plan_claim_owner_references(
     set: &StatefulSet,
     pod: &Pod,
@@ -64,8 +67,9 @@ pub(super) fn plan_claim_owner_references(
     Some(other_owners.cloned().chain(desired_owner).collect())
 }
 
-/// Whether something else than the set or its pod controls the claim, so that the
-/// policy is ignored. Claims that stay may have any owner.
+/// Returns whether an object other than the StatefulSet or its pod controls the claim, so that the
+/// retention policy must be ignored. If the policy always retains claims, no owner causes a
+/// conflict.
 pub(super) fn has_conflicting_controller(
     set: &StatefulSet,
     pod: &str,
@@ -81,13 +85,14 @@ pub(super) fn has_conflicting_controller(
     policy_deletes_claims && owners.any(is_other_controller)
 }
 
-/// The owner of a new claim.
+/// Returns the owner reference for a new claim. The StatefulSet is the owner if its claims are
+/// deleted with it. Otherwise, a new claim gets no owner.
 pub(super) fn owner_of_new_claim(set: &StatefulSet) -> Option<OwnerReference> {
     deletes_claims_when_deleted(set).then(|| meta::controller_reference(set))
 }
 
-/// Whether the claim belongs to an earlier pod of this name, with which it is going
-/// to be deleted. A new pod must not use it.
+/// Returns whether the claim belongs to an earlier pod with the name `pod`, and is about to be
+/// deleted with that pod. A new pod must not use such a claim.
 pub(super) fn is_owned_by_previous_pod(
     set: &StatefulSet,
     pod: &str,

@@ -1,7 +1,8 @@
-//! Tells a pod that cannot start with its template from a pod that is only slow. Pure.
+//! Distinguishes a pod that cannot start with its template from a pod that is only slow. This
+//! module does no I/O.
 //!
-//! Only an error in the pod's status counts as evidence. The time that a pod has waited does not,
-//! because a large image or a volume may take any time.
+//! Only an error in the pod's status counts as evidence. The time that a pod has waited is no
+//! evidence, because pulling a large image or attaching a volume can take any amount of time.
 
 use std::collections::BTreeMap;
 
@@ -18,7 +19,7 @@ const IMAGE_ERROR_REASONS: [&str; 4] = [
     reasons::INVALID_IMAGE_NAME,
 ];
 
-/// Whether none of the pod's containers has ever started.
+/// Returns whether the pod is pending and none of its containers has ever started.
 pub(super) fn has_never_run(pod: &Pod) -> bool {
     let mut states = all_container_statuses(pod)
         .flat_map(|status| status.state.iter().chain(&status.last_state));
@@ -26,26 +27,32 @@ pub(super) fn has_never_run(pod: &Pod) -> bool {
         && states.all(|state| state.running.is_none() && state.terminated.is_none())
 }
 
-/// Whether the pod waits because of an error. `template` is that of the pod's replacement.
+/// Returns whether the pod is waiting because of an error. `template` is the spec that a
+/// replacement of the pod would get.
 pub(super) fn cannot_start(pod: &Pod, template: Option<&PodSpec>) -> bool {
     let would_be_scheduled_differently = || {
         let specs = pod.spec.as_ref().zip(template);
         specs.is_some_and(|(spec, template)| is_scheduled_differently(spec, template))
     };
-    // A pod is also unschedulable while its node restarts. Then a new pod would wait as well.
+    // A pod is also unschedulable while its node restarts, and then a replacement would have to
+    // wait too. So an unschedulable pod counts only if the replacement has other scheduling
+    // requirements.
     waiting_states(pod).any(is_waiting_due_to_error)
         || (is_unschedulable(pod) && would_be_scheduled_differently())
 }
 
-/// Whether a container of the pod has failed repeatedly, and waits for its next start.
+/// Returns whether a container of the pod has failed repeatedly and is waiting for its next start
+/// (`CrashLoopBackOff`).
 pub(super) fn is_crashing(pod: &Pod) -> bool {
     waiting_states(pod).any(|state| state.reason.as_deref() == Some(reasons::CRASH_LOOP_BACK_OFF))
 }
 
+/// Returns whether a container is waiting because of a problem with its image or its configuration.
 fn is_waiting_due_to_error(state: &ContainerStateWaiting) -> bool {
     let message = state.message.as_deref();
     match state.reason.as_deref().unwrap_or_default() {
-        // A node also gives this reason while it waits for the API server or for a device plugin.
+        // The agent also reports this reason while it waits for the API server or for a device
+        // plug-in, so check the message too.
         "CreateContainerConfigError" => message.is_none_or(|message| {
             messages::lacks_configuration(message) || message.contains(messages::RUN_AS_NON_ROOT)
         }),
@@ -62,8 +69,11 @@ fn is_unschedulable(pod: &Pod) -> bool {
         .is_some_and(|condition| condition.reason.as_deref() == Some("Unschedulable"))
 }
 
-/// Whether `template` selects other nodes, tolerates more taints, or requests other resources.
-/// Admission adds tolerations and requests to a pod, so only those of the template are compared.
+/// Returns whether `template` selects other nodes, tolerates more taints, or requests other
+/// resources than `pod`.
+///
+/// Admission adds tolerations and requests to a pod. So only the tolerations and requests that the
+/// template specifies are compared.
 fn is_scheduled_differently(pod: &PodSpec, template: &PodSpec) -> bool {
     let node_affinity = |spec: &PodSpec| spec.affinity.clone()?.node_affinity;
     if pod.node_selector != template.node_selector || node_affinity(pod) != node_affinity(template)
@@ -81,7 +91,8 @@ fn is_scheduled_differently(pod: &PodSpec, template: &PodSpec) -> bool {
     )
 }
 
-/// The requests of each container. A limit without a request counts as the request, as in a pod.
+/// Returns the resource requests of each container. If a resource has a limit but no request, the
+/// limit counts as the request, as it does in a pod.
 fn requests_per_container(spec: &PodSpec) -> Vec<BTreeMap<String, Quantity>> {
     let containers = spec.init_containers.iter().flatten().chain(&spec.containers);
     let requests_of = |container: &Container| {

@@ -1,13 +1,16 @@
-//! Ingress CA: gives every host of the gateway a certificate, and renews it.
+//! The ingress CA, which issues a certificate for every host of the gateway and renews these
+//! certificates.
 //!
-//! Reads the hosts of Ingresses and listeners. Writes the CA's Secret once, the ConfigMap
-//! with its certificate, and the shards: the Secrets with the hosts' certificates.
+//! The controller reads the hosts of Ingresses and listeners. It writes the CA's Secret (only
+//! once), the ConfigMap with the CA's certificate, and the *shards*. A shard is one of the Secrets
+//! over which the hosts' certificates are distributed.
 //!
-//! Browsers trust this CA for any name, so the masters sign and the gateway gets only the
-//! results. The CA appears with the first host or with its ConfigMap, and is never replaced.
+//! Browsers that trust this CA trust it for any name. Only the masters therefore sign, and the
+//! gateway gets only the finished certificates. The CA is created when the first host or the CA's
+//! ConfigMap appears, and it is never replaced.
 //!
-//! A Secret with hosts' certificates is deleted if it is unchanged and no route has any of its
-//! hosts. The CA is never deleted.
+//! A shard is deleted if it is unchanged and no route uses any of its hosts. The CA is never
+//! deleted.
 
 mod signer;
 
@@ -34,15 +37,17 @@ use crate::framework::meta::{self, Key};
 use crate::framework::queue::Queue;
 use crate::framework::runner::{Controller, Next};
 
-/// The controller.
+/// The controller that creates the ingress CA and issues the certificates of the gateway's hosts.
 pub(crate) struct IngressCaController {
     gateways: Arc<GatewayController>,
-    /// Time for which changes gather. It grows with the hosts, as the cost of a pass does.
+    /// The delay between a change and the next pass, so that one pass handles many changes. The
+    /// delay grows with the number of hosts, because a pass then costs more.
     delay_ms: Arc<AtomicU64>,
 }
 
 impl IngressCaController {
-    /// The controller and its queue, which has one key.
+    /// Creates the controller and its work queue. The queue has only one key, because each pass
+    /// handles all hosts.
     pub(crate) fn new(gateways: &Arc<GatewayController>) -> (Arc<Self>, Queue<&'static str>) {
         let controller = Self { gateways: Arc::clone(gateways), delay_ms: Arc::default() };
         let queue = Queue::new();
@@ -73,7 +78,8 @@ impl IngressCaController {
         });
     }
 
-    /// Creates a Secret, or replaces the revision that it names.
+    /// Creates the Secret if it has no `resourceVersion`. Otherwise replaces that version of the
+    /// Secret.
     async fn create_or_replace_secret(&self, secret: &Secret) -> Result<(), Error> {
         let name = meta::name(&secret.metadata);
         let params = PostParams::default();
@@ -102,7 +108,8 @@ impl IngressCaController {
         applied.map(drop).doing(|| format!("apply config map {PUBLIC_NAMESPACE}/{NAME}"))
     }
 
-    /// Returns the time until the shard's renewal.
+    /// Creates, updates or deletes the shard (Secret) `name`, so that it contains the certificates
+    /// of `hosts`. Returns the time until the next renewal, or `None` if there are no hosts.
     async fn ensure_shard(
         &self,
         ca: &Secret,
@@ -147,7 +154,8 @@ impl Controller for IngressCaController {
         self.gateways.wait_for_caches().await;
         let caches = &self.gateways.context.caches;
         let hosts = self.gateways.certificate_hosts();
-        // Ingresses under a wildcard need no certificate, but each pass reads them.
+        // Ingresses that a wildcard covers add no hosts, but each pass still reads them. So they
+        // also lengthen the delay.
         let delay_ms = hosts.len() * 2 + self.gateways.ingresses.all().len() / 5;
         self.delay_ms.store(delay_ms.min(5000) as u64, Relaxed);
         let published = caches.ingress_ca_map.get(&Key::new(PUBLIC_NAMESPACE, NAME));
@@ -170,7 +178,7 @@ impl Controller for IngressCaController {
         for host in hosts {
             shards[usize::from(shard_of(&host))].insert(host);
         }
-        // One refused write must not hold up the other shards.
+        // If one write fails, the other shards must still be written.
         let mut ensured = self.ensure_ca_config_map(published.as_deref(), &signer.root).await;
         let mut renewals = Vec::<Duration>::new();
         for (shard, hosts) in (0..SHARDS).zip(&shards) {

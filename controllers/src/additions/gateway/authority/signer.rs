@@ -1,7 +1,10 @@
-//! Makes the ingress CA and its certificates. Reads no clock and no object.
+//! Generates the ingress CA and signs the hosts' certificates. This file reads neither the clock
+//! nor the API.
 //!
-//! Each certificate has one host or wildcard: it reveals no other, and browsers do not share its
-//! connection with others. A shard's certificates have one key and are renewed together.
+//! Each certificate contains only one host or wildcard. It therefore reveals no other host, and
+//! browsers do not reuse its connection for other hosts. The certificates are stored in several
+//! Secrets, which are called shards. All certificates of a shard share one key and are renewed
+//! together.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, SystemTime};
@@ -20,36 +23,38 @@ use uuid::Uuid;
 
 use crate::framework::meta;
 
-/// Size at which a shard takes no new host. The rest of a Secret's 1 MiB lets renewed
-/// certificates be longer.
+/// The size at which a shard (a Secret with certificates) accepts no new host. A Secret may have 1
+/// MiB. The remaining space is reserved, because renewed certificates may be longer.
 const SHARD_FULL_BYTES: usize = 800_000;
 const SHARD_MAX_BYTES: usize = 1_000_000;
 
 const DAY_SECONDS: u64 = 24 * 3600;
-/// Allows for clients whose clock is behind.
+/// Certificates become valid this long before they are issued, so that clients whose clock is
+/// behind accept them.
 const BACKDATE: Duration = Duration::from_secs(DAY_SECONDS);
 const VALIDITY: Duration = Duration::from_secs(90 * DAY_SECONDS);
 const RENEW_AFTER: Duration = Duration::from_secs(30 * DAY_SECONDS);
 const CA_VALIDITY: Duration = Duration::from_secs(20 * 365 * DAY_SECONDS);
 
-/// Annotation `HASH/TIME` of a shard: its CA, and its last renewal.
+/// The annotation of a shard in the form `HASH/TIME`. `HASH` identifies the CA that signed the
+/// certificates, and `TIME` is the time of their last renewal.
 const ISSUED_ANNOTATION: &str = "skiff.dev/issued";
 
-/// A CA that can sign.
+/// A loaded and validated CA, which signs the hosts' certificates.
 pub(super) struct Signer {
     issuer: Issuer<'static, KeyPair>,
     hash: String,
-    /// The certificates that follow a host's in a handshake.
+    /// The intermediate certificates that are sent after a host's certificate in a TLS handshake.
     chain: String,
     /// The certificate that clients trust.
     pub(super) root: String,
 }
 
-/// The Secret of a new CA.
+/// Generates a new self-signed CA, and returns the Secret that stores it.
 pub(super) fn generate_ca_secret(now: Timestamp) -> Result<Secret, rcgen::Error> {
-    // Browsers tell the CAs of several clusters apart by their names.
+    // Browsers distinguish the CAs of several clusters by name, so the name has a random part.
     let name = format!("Skiff ingress CA {:.8}", Uuid::new_v4().to_string());
-    // It must outlast the correction of a wrong clock.
+    // The clock may be wrong now. The CA must still be valid after the clock has been corrected.
     let until = later(now.max(EARLIEST_PLAUSIBLE), CA_VALIDITY);
     let mut params = common_certificate_params(&name, now.min(EARLIEST_PLAUSIBLE), until);
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
@@ -81,7 +86,7 @@ pub(super) enum InvalidCa {
 }
 
 impl Signer {
-    /// Reads the CA's Secret, which may be the user's own.
+    /// Loads and validates the CA in `secret`. The user may have supplied this CA.
     pub(super) fn from_secret(secret: &Secret, now: Timestamp) -> Result<Self, InvalidCa> {
         let pem = text_entry(secret, "tls.crt").ok_or(InvalidCa::NotPem)?;
         let root = text_entry(secret, "ca.crt").unwrap_or(pem);
@@ -102,7 +107,8 @@ impl Signer {
         if certificate.validity().not_after.timestamp() < now.as_second() {
             return Err(InvalidCa::Expired);
         }
-        // rcgen keeps one value of each attribute, so clients would not find the issuer.
+        // rcgen keeps only one value of each attribute of the subject. If an attribute repeats, the
+        // issuer's name in new certificates would be wrong, and clients would not find the CA.
         let mut seen = BTreeSet::new();
         let mut attributes = certificate.subject().iter_attributes();
         if !attributes.all(|attribute| seen.insert(attribute.attr_type().to_id_string())) {
@@ -121,7 +127,8 @@ impl Signer {
         })
     }
 
-    /// The shard for these hosts, and the time until its renewal. Good certificates stay.
+    /// Returns the desired shard (Secret) with the certificates for `hosts`, and the time until its
+    /// renewal. Existing certificates are kept unless they need renewal.
     pub(super) fn plan_shard(
         &self,
         name: &str,
@@ -138,7 +145,7 @@ impl Signer {
         };
         let mut data =
             secret_data([(KEY_ENTRY, key.serialize_pem()), (CHAIN_ENTRY, self.chain.clone())]);
-        // In a full shard, new hosts do not displace old ones.
+        // Add the existing hosts first, so that new hosts do not displace them from a full shard.
         let (old, new): (Vec<&String>, Vec<&String>) =
             hosts.iter().partition(|host| existing_certificate(host.as_str()).is_some());
         let mut bytes = self.chain.len();
@@ -167,7 +174,8 @@ impl Signer {
         Ok((shard, left(later(issued, RENEW_AFTER), now)))
     }
 
-    /// The key and date of a shard that needs no renewal.
+    /// Returns the shard's key and the time at which its certificates were issued, or `None` if the
+    /// shard must be renewed.
     fn reusable_key_and_issue_time(
         &self,
         shard: &Secret,
@@ -187,7 +195,8 @@ impl Signer {
         key: &KeyPair,
         from: Timestamp,
     ) -> Result<Vec<u8>, rcgen::Error> {
-        // A common name has at most 64 characters. Clients read only the alternative name.
+        // A certificate's common name can have at most 64 characters. A placeholder does no harm,
+        // because clients read only the subject alternative name.
         let name = if host.len() <= 64 { host } else { "Skiff ingress host" };
         let mut params = common_certificate_params(name, from, later(from, VALIDITY));
         params.subject_alt_names = vec![SanType::DnsName(host.try_into()?)];
@@ -197,14 +206,16 @@ impl Signer {
     }
 }
 
-/// The fields that the CA and its certificates share: all are only for TLS servers.
+/// Returns the parameters that the CA and the hosts' certificates have in common. All of them may
+/// be used only for TLS servers.
 fn common_certificate_params(name: &str, from: Timestamp, until: Timestamp) -> CertificateParams {
     let mut params = CertificateParams::default();
     params.distinguished_name = DistinguishedName::new();
     params.distinguished_name.push(DnType::CommonName, name);
     params.not_before = SystemTime::from(earlier(from, BACKDATE).max(Timestamp::UNIX_EPOCH)).into();
     params.not_after = SystemTime::from(until).into();
-    // The default derives from the key, which a shard's certificates share.
+    // By default, rcgen derives the serial number from the key. All certificates of a shard share
+    // one key, so use a random serial number.
     params.serial_number = Some(SerialNumber::from_slice(Uuid::new_v4().as_bytes()));
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
     params

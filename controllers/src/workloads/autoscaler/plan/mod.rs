@@ -1,7 +1,7 @@
-//! Plans the next step of a HorizontalPodAutoscaler. Pure.
+//! Plans the next step of a HorizontalPodAutoscaler. This module does no I/O.
 //!
-//! The metric that asks for the most replicas decides. One that cannot be measured
-//! is left out as long as the number would not fall.
+//! The metric that recommends the most replicas decides. If a metric cannot be measured, the other
+//! metrics may still scale the target up, but they may not scale it down.
 
 mod proposal;
 
@@ -30,43 +30,49 @@ use crate::framework::events::Severity::Warning;
 use crate::framework::meta;
 use crate::workloads::autoscaler::error::MetricError;
 
-/// Deviation from a target that changes nothing, unless the autoscaler sets one.
+/// The deviation from a metric's target that causes no scaling (10%), if the autoscaler does not
+/// specify a tolerance.
 const DEFAULT_TOLERANCE: f64 = 0.1;
 
-/// Age up to which a missing target or metric may still come.
+/// While an autoscaler or a pod is younger than this, a missing target or metric is expected to
+/// appear soon.
 const STARTUP_PERIOD: Duration = Duration::from_secs(60);
 
-/// The result of a pass: the status, events, and the change of the target.
+/// The result of one pass: the autoscaler's new status, the Events to record, and the change of the
+/// target's replicas.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct AutoscalerPlan {
     pub(super) status: HorizontalPodAutoscalerStatus,
     pub(super) notices: Vec<Notice>,
-    /// The new number of replicas and the reason for it.
+    /// The new number of replicas and the reason for the change, or `None` if the target is not
+    /// scaled.
     pub(super) rescale: Option<(i32, String)>,
-    /// Whether the target or its metrics may be missing only because it is starting.
+    /// Whether the target or its metrics are missing while the autoscaler or one of the pods is
+    /// still new. The next pass then comes sooner.
     pub(super) is_starting_up: bool,
     now: Timestamp,
 }
 
-/// The present, by the clock on the wall and by one that is never set.
+/// The current time on the wall clock and on the monotonic clock, which is never adjusted.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct CurrentTime {
     pub(super) wall: Timestamp,
     pub(super) monotonic: Instant,
 }
 
-/// The action that the present number of replicas asks for.
+/// The action that follows from comparing the target's current replicas with the autoscaler's
+/// minimum and maximum.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum BoundsDecision {
-    /// Nothing: somebody has scaled the target to zero to switch scaling off.
+    /// Do nothing, because somebody has scaled the target to zero to turn autoscaling off.
     ScalingDisabled,
-    /// This number, for this reason.
+    /// The target is outside the bounds. Scale it to this number of replicas, for this reason.
     ScaleToBound(i32, &'static str),
-    /// The metrics decide.
+    /// The target is within the bounds, so the metrics decide.
     FollowMetrics,
 }
 
-/// Compares the target's replicas with the autoscaler's bounds.
+/// Compares the target's current replicas with the autoscaler's `minReplicas` and `maxReplicas`.
 pub(super) fn check_replica_bounds(
     spec: &HorizontalPodAutoscalerSpec,
     replicas: i32,
@@ -86,13 +92,13 @@ pub(super) fn check_replica_bounds(
 }
 
 impl AutoscalerPlan {
-    /// A plan that changes nothing yet.
+    /// Creates a plan that starts from the autoscaler's current status and changes nothing yet.
     pub(super) fn new(autoscaler: &HorizontalPodAutoscaler, now: Timestamp) -> Self {
         let status = autoscaler.status.clone().unwrap_or_default();
         Self { status, notices: Vec::new(), rescale: None, is_starting_up: false, now }
     }
 
-    /// The target's scale cannot be read.
+    /// Reports in a condition and an Event that the target's `scale` subresource cannot be read.
     pub(super) fn report_unreadable_scale(
         &mut self,
         autoscaler: &HorizontalPodAutoscaler,
@@ -126,13 +132,14 @@ impl AutoscalerPlan {
         self.notices.push(Notice::new(Warning, reason, message));
     }
 
-    /// The metrics cannot be used, for this reason.
+    /// Reports in the condition `ScalingActive` and in an Event that the metrics cannot be used.
     pub(super) fn report_scaling_inactive(&mut self, reason: &'static str, message: String) {
         self.set_condition("ScalingActive", false, reason, message.clone());
         self.add_warning_event(reason, message);
     }
 
-    /// Sets the present number of replicas, and the wanted one unless that is unknown.
+    /// Sets the replica counts and the current metrics in the status. If `desired` is `None`, the
+    /// previous `desiredReplicas` is kept.
     fn set_replicas_and_metrics(
         &mut self,
         current: i32,
@@ -146,20 +153,21 @@ impl AutoscalerPlan {
         self.status.current_metrics = metrics;
     }
 
-    /// Leaves a target alone that was scaled to zero.
+    /// Reports that autoscaling is disabled, because the target was scaled to zero.
     pub(super) fn report_scaling_disabled(&mut self) {
         let message = "scaling is disabled since the replica count of the target is zero";
         self.set_condition("ScalingActive", false, reasons::SCALING_DISABLED, message.into());
         self.set_replicas_and_metrics(0, Some(0), None);
     }
 
-    /// Brings a target back into the autoscaler's bounds.
+    /// Plans to scale the target to `replicas`, which is the autoscaler's minimum or maximum.
     pub(super) fn plan_scale_to_bound(&mut self, current: i32, replicas: i32, reason: &str) {
         self.set_replicas_and_metrics(current, Some(replicas), None);
         self.rescale = Some((replicas, reason.to_owned()));
     }
 
-    /// Plans by the measurements, which stand in the order of the autoscaler's metrics.
+    /// Plans the number of replicas from the `measurements`, which must have the same order as the
+    /// autoscaler's `spec.metrics`.
     pub(super) fn plan_from_metrics(
         &mut self,
         autoscaler: &HorizontalPodAutoscaler,
@@ -235,6 +243,7 @@ impl AutoscalerPlan {
             format!("the HPA was able to successfully calculate a replica count from {metric}"),
         );
 
+        // Apply the autoscaler's limits to the proposed number of replicas.
         let behavior = spec.behavior.as_ref();
         let limits =
             ScalingLimits { min: spec.min_replicas.unwrap_or(1), max: spec.max_replicas, behavior };
@@ -260,7 +269,7 @@ fn was_created_recently(object: &ObjectMeta, now: Timestamp) -> bool {
     created.is_some_and(|time| skiff_clock::later(time.0, STARTUP_PERIOD) > now)
 }
 
-/// `spec.replicas` of a scale.
+/// Returns the `spec.replicas` of a `scale` subresource, or 0 if the field is missing.
 pub(super) fn spec_replicas(scale: &Scale) -> i32 {
     scale.spec.as_ref().and_then(|spec| spec.replicas).unwrap_or(0)
 }

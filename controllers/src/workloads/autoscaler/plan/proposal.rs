@@ -1,4 +1,5 @@
-//! The replicas for which one metric asks, and its part of the status. Pure.
+//! Turns the measurement of one metric into a proposed number of replicas, and into the metric's
+//! entry in the autoscaler's status. This module does no I/O.
 
 use k8s_openapi::api::autoscaling::v2::{
     ContainerResourceMetricStatus, ExternalMetricStatus, MetricSpec, MetricStatus, MetricTarget,
@@ -16,17 +17,18 @@ use crate::workloads::autoscaler::replicas::{
     replicas_for_per_pod_metric, replicas_for_value_target, resource_requests_by_pod,
 };
 
-/// The replicas for which one metric asks.
+/// The number of replicas that one metric proposes, and the measurement behind this number.
 pub(super) struct ReplicaProposal {
-    /// Their number.
+    /// The proposed number of replicas.
     pub(super) replicas: i32,
-    /// The measured value.
+    /// The metric's entry in `status.currentMetrics`, which contains the measured value.
     pub(super) status: MetricStatus,
-    /// The metric's name in events.
+    /// The name of the metric as it appears in Events and conditions.
     pub(super) metric_name: String,
 }
 
-/// Compares the measurement of a metric with its target.
+/// Compares the measurement of a metric with the metric's target, and proposes a number of
+/// replicas.
 pub(super) fn propose_replicas(
     metric: &MetricSpec,
     measurement: Measurement,
@@ -119,7 +121,8 @@ fn propose_from_single_value(
     Ok(ReplicaProposal { replicas, status, metric_name })
 }
 
-/// The proposal of a metric that is measured per pod.
+/// Builds the proposal for a metric that is measured per pod. Adds the metric's name and its
+/// current usage to the computed number of `replicas`.
 fn build_per_pod_proposal(
     metric: &MetricSpec,
     status: MetricStatus,
@@ -165,7 +168,8 @@ fn build_per_pod_proposal(
     ReplicaProposal { replicas, status, metric_name }
 }
 
-/// The target's value in thousandths.
+/// Converts a metric's target into thousandths of its unit. Fails if the target is missing, invalid
+/// or not positive.
 fn target_in_thousandths(target: Option<&Quantity>) -> Result<i64, MetricError> {
     let thousandths = target.and_then(parse_quantity).map(quantity::Quantity::millis);
     thousandths.filter(|thousandths| *thousandths > 0).ok_or_else(|| {
@@ -173,7 +177,8 @@ fn target_in_thousandths(target: Option<&Quantity>) -> Result<i64, MetricError> 
     })
 }
 
-/// A quantity of thousandths; memory has binary suffixes.
+/// Converts thousandths into a quantity. A whole number of bytes of memory gets a binary suffix,
+/// such as `Mi`.
 fn quantity_from_thousandths(thousandths: i64, resource: Option<&str>) -> Quantity {
     let is_whole_number = thousandths.checked_rem(1000) == Some(0);
     let quantity = match resource {
@@ -185,7 +190,7 @@ fn quantity_from_thousandths(thousandths: i64, resource: Option<&str>) -> Quanti
     Quantity(quantity.to_string())
 }
 
-/// Reason and message of a metric that cannot be used.
+/// Returns the reason and the message of the Event for a metric that cannot be used.
 pub(super) fn describe_metric_failure(
     metric: &MetricSpec,
     error: String,

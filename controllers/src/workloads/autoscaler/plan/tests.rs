@@ -18,7 +18,7 @@ fn scale_with_replicas(replicas: i32) -> Scale {
         "status": { "replicas": replicas, "selector": "app=web" } }))
 }
 
-/// Two ready pods that request 100m of CPU.
+/// Returns two ready pods that each request 100m of CPU.
 fn two_ready_pods() -> Vec<Arc<Pod>> {
     let pod = |name| {
         let mut pod = testing::ready_pod(name, at(0));

@@ -1,4 +1,5 @@
-//! Plans the next step of a CronJob. Pure.
+//! Plans the next step of a CronJob: which Jobs to start and delete, and the new status. This
+//! module does no I/O.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,35 +16,38 @@ use crate::framework::events::Notice;
 use crate::framework::events::Severity::{Normal, Warning};
 use crate::framework::meta;
 
-/// Annotation of a job: the time of its run.
+/// The annotation of a Job that contains the time for which its run was scheduled.
 const SCHEDULED_AT_ANNOTATION: &str = "batch.kubernetes.io/cronjob-scheduled-timestamp";
-/// Number of missed runs above which a warning is recorded.
+/// If more runs than this were missed, the controller records a warning Event.
 const MISSED_RUNS_WARNING_THRESHOLD: usize = 100;
 
-/// The writes of one pass, in this order.
+/// The writes of one pass for a CronJob. The controller performs them in the order of the fields.
 #[derive(Debug, Default, PartialEq)]
 pub(super) struct CronJobPlan {
-    /// Running jobs to delete, because the new one takes their place.
+    /// The running Jobs to delete, because the new Job replaces them (concurrency policy
+    /// `Replace`).
     pub(super) replaced: Vec<Arc<Job>>,
+    /// The run to start, if a run is due.
     pub(super) start: Option<ScheduledRun>,
-    /// The status, to which a started run is added.
+    /// The CronJob's new status. If the controller starts a run, it adds the run to this status.
     pub(super) status: CronJobStatus,
     pub(super) notices: Vec<Notice>,
-    /// Finished jobs beyond the history limits.
+    /// The finished Jobs to delete, because they exceed the history limits.
     pub(super) expired: Vec<Arc<Job>>,
-    /// Time until the next run.
+    /// The time until the next scheduled run.
     pub(super) next_run_in: Option<Duration>,
 }
 
+/// One run of a CronJob, with the Job that performs the run.
 #[derive(Debug, PartialEq)]
 pub(super) struct ScheduledRun {
-    /// Its time in the schedule.
+    /// The time for which the run is scheduled.
     pub(super) scheduled_at: Timestamp,
     pub(super) job: Job,
 }
 
-/// Compares a CronJob with its jobs. `schedule_changed_at` is the time at which its schedule
-/// changed, if that is known.
+/// Compares a CronJob with its Jobs, and plans the writes of one pass. `schedule_changed_at` is the
+/// time at which the schedule last changed, if that time is known.
 pub(super) fn plan_cron_job(
     cron: &CronJob,
     jobs: &[Arc<Job>],
@@ -65,7 +69,8 @@ pub(super) fn plan_cron_job(
 }
 
 impl CronJobPlan {
-    /// Brings the status up to date with the jobs that exist.
+    /// Updates the planned status from the Jobs that exist: the list of active Jobs, the time of
+    /// the last run and the time of the last success.
     fn update_status_from_jobs(&mut self, cron: &CronJob, jobs: &[Arc<Job>]) {
         let last_recorded = last_recorded_run(cron);
         for job in jobs {
@@ -128,8 +133,8 @@ impl CronJobPlan {
         self.status.active = (!existing.is_empty()).then_some(existing);
     }
 
-    /// Finds the run that is due and the time of the next one, or the reason why there
-    /// is none.
+    /// Plans the run that is due, if there is such a run, and the time until the next run. The
+    /// error is the Event that explains why no run can start.
     fn plan_due_run(
         &mut self,
         cron: &CronJob,
@@ -163,7 +168,8 @@ impl CronJobPlan {
         let Some(due) = times.last(now) else { return Ok(()) };
         let name = job_name_for_run(meta::name(&cron.metadata), due);
         if jobs.iter().any(|job| meta::name(&job.metadata) == name) {
-            // `@every 10s`: there is at most one run per minute.
+            // The Job for this minute already exists. Even a schedule such as `@every 10s` starts
+            // at most one run per minute.
             return Ok(());
         }
 
@@ -193,8 +199,9 @@ impl CronJobPlan {
                                    concurrency policy is Forbid";
                     return Err(Notice::new(Normal, reasons::JOB_ALREADY_ACTIVE, message.into()));
                 }
-                // A job is the only trace of a run that the stored status lacks. This
-                // pass writes the status, which queues the pass that replaces the job.
+                // If the stored status lacks a run, the Job is the only evidence of that run and
+                // must not be deleted yet. This pass writes the status. The write queues another
+                // pass, which then replaces the Job.
                 Some("Replace") if last_schedule_time(&self.status) > last_recorded_run(cron) => {
                     return Ok(());
                 }
@@ -217,8 +224,8 @@ impl CronJobPlan {
     }
 }
 
-/// The time zone of the schedule. Without one it is UTC, whatever the zone of the
-/// machine: another master may have another.
+/// Returns the time zone of the schedule. The default is UTC and not the zone of this machine,
+/// because the masters may be in different zones.
 fn schedule_time_zone(spec: &CronJobSpec) -> Result<TimeZone, Notice> {
     let Some(name) = &spec.time_zone else { return Ok(TimeZone::UTC) };
     time_zone(name).ok_or_else(|| {
@@ -227,7 +234,8 @@ fn schedule_time_zone(spec: &CronJobSpec) -> Result<TimeZone, Notice> {
     })
 }
 
-/// The finished jobs that the history limits leave no room for, the oldest first.
+/// Returns the finished Jobs that exceed the CronJob's history limits. The completed Jobs come
+/// before the failed Jobs, and each group begins with its oldest Job.
 fn jobs_beyond_history_limits(spec: &CronJobSpec, jobs: &[Arc<Job>]) -> Vec<Arc<Job>> {
     let limits = [
         ("Complete", spec.successful_jobs_history_limit),
@@ -253,7 +261,8 @@ fn jobs_beyond_history_limits(spec: &CronJobSpec, jobs: &[Arc<Job>]) -> Vec<Arc<
     expired_jobs
 }
 
-/// Adds a started run to the status.
+/// Records a started run in the CronJob's status. Sets `lastScheduleTime`, and lists the Job as
+/// active unless it has already finished.
 pub(super) fn record_started_run(status: &mut CronJobStatus, job: &Job, scheduled_at: Timestamp) {
     let active = status.active.get_or_insert_default();
     let is_listed = active.iter().any(|reference| reference.uid == job.metadata.uid);
@@ -264,7 +273,7 @@ pub(super) fn record_started_run(status: &mut CronJobStatus, job: &Job, schedule
     status.last_schedule_time = Some(meta::time(scheduled_at));
 }
 
-/// The time of the latest run that the CronJob's status records.
+/// Returns the scheduled time of the latest run that the CronJob's stored status records.
 pub(super) fn last_recorded_run(cron: &CronJob) -> Option<Timestamp> {
     last_schedule_time(cron.status.as_ref()?)
 }
@@ -273,8 +282,8 @@ fn last_schedule_time(status: &CronJobStatus) -> Option<Timestamp> {
     status.last_schedule_time.as_ref().map(|time| time.0)
 }
 
-/// The time of the run of the CronJob `cron_job_name` for which this job was created; `None`
-/// for a job that somebody else created.
+/// Returns the scheduled time of the run for which the CronJob `cron_job_name` created `job`.
+/// Returns `None` if somebody else created the Job.
 pub(super) fn scheduled_time_of_job(cron_job_name: &str, job: &Job) -> Option<Timestamp> {
     let scheduled_at: Timestamp =
         meta::annotation(&job.metadata, SCHEDULED_AT_ANNOTATION)?.parse().ok()?;
@@ -282,7 +291,8 @@ pub(super) fn scheduled_time_of_job(cron_job_name: &str, job: &Job) -> Option<Ti
         .then_some(scheduled_at)
 }
 
-/// Name of the job of a run: unique per minute, so that the server refuses a second one.
+/// Returns the name of the Job for a run. The name contains the minute of the run, so that the API
+/// server rejects a second Job for the same run.
 fn job_name_for_run(cron_job_name: &str, scheduled_at: Timestamp) -> String {
     format!("{cron_job_name}-{}", scheduled_at.as_second().div_euclid(60))
 }

@@ -1,5 +1,6 @@
-//! Simulated CronJobs: passes end after any of their writes, jobs end, and the clock
-//! goes forth and back. Only what is written survives from one pass to the next.
+//! Tests the CronJob plans in a simulation. A pass can crash after any of its writes, Jobs finish,
+//! and the clock is set forwards and backwards. Only the data that a pass has written is available
+//! to the next pass.
 
 use std::collections::BTreeSet;
 
@@ -10,14 +11,15 @@ use super::*;
 use crate::testing;
 use crate::testing::{at, typed};
 
-/// 2026-03-28 00:00, the day before clocks change in Berlin.
+/// The start of each simulation: 2026-03-28 00:00 UTC, the day before daylight saving time begins
+/// in Berlin.
 const START_SECOND: i64 = 1_774_656_000;
 
 struct Simulation {
     cron: CronJob,
     jobs: Vec<Job>,
     now: i64,
-    /// The times of all runs that were ever started.
+    /// The scheduled times of all runs that were ever started.
     started: BTreeSet<Timestamp>,
     reasons: Vec<&'static str>,
     created_jobs: usize,
@@ -44,7 +46,8 @@ impl Simulation {
         plan_cron_job(&self.cron, &jobs, None, at(self.now))
     }
 
-    /// Runs a pass that dies after this many writes.
+    /// Runs a pass that crashes after `writes` writes. Returns the time until the next run if the
+    /// pass did not crash.
     fn pass(&mut self, mut writes: usize) -> Option<Duration> {
         let mut may_write = || {
             let is_allowed = writes > 0;
@@ -95,7 +98,7 @@ impl Simulation {
         self.pass(usize::MAX)
     }
 
-    /// Ends the nth job that runs.
+    /// Finishes the `nth` running Job with a condition of the type `condition`.
     fn finish_job(&mut self, nth: usize, condition: &str) {
         let now = at(self.now).to_string();
         if let Some(job) = self.jobs.iter_mut().filter(|job| job::end_of(job).is_none()).nth(nth) {
@@ -106,8 +109,8 @@ impl Simulation {
         }
     }
 
-    /// Deletes the nth finished job, as the Job controller does after its
-    /// `ttlSecondsAfterFinished`.
+    /// Deletes the `nth` finished Job whose run is recorded, as the Job controller does when the
+    /// Job's `ttlSecondsAfterFinished` is over.
     fn expire_finished_job(&mut self, nth: usize) {
         let recorded = last_recorded_run(&self.cron);
         let may_be_deleted = |job: &&Job| {
@@ -179,7 +182,7 @@ fn concurrency_policies() {
 fn a_job_is_replaced_only_after_its_run_is_recorded() {
     let mut world =
         Simulation::new(json!({ "schedule": "* * * * *", "concurrencyPolicy": "Replace" }));
-    // Two passes die after their first write, and then the clock is set back.
+    // Two passes crash after their first write. Then the clock is set back.
     for _ in 0..2 {
         world.now += 60;
         world.pass(1);
@@ -273,7 +276,8 @@ fn jobs_of_others_are_reported_and_left_alone() {
 
 #[derive(Debug, Clone)]
 enum SimulationEvent {
-    /// Time passes, or the clock is set; then a pass dies after this many writes.
+    /// The clock moves by this many seconds (backwards if the number is negative). Then a pass
+    /// runs, and crashes after this many writes.
     Pass(i64, usize),
     End(usize, bool),
     Expire(usize),
@@ -314,7 +318,8 @@ proptest! {
             }
             latest = latest.max(world.now);
         }
-        // All jobs end and the controller works again: the latest run has started.
+        // After all Jobs have finished and one pass has run without a crash, the latest run must
+        // have started.
         world.now = latest;
         while world.running_job_count() > 0 {
             world.finish_job(0, "Complete");

@@ -1,9 +1,25 @@
-//! Rollout: plans the next size of each ReplicaSet of a Deployment.
+//! Plans the next step of a Deployment's rollout, which is the next size of each ReplicaSet.
 //!
-//! One call is one step; the next follows when the pods have caught up. All
-//! sizes are computed from `spec.replicas` of the sets and their available pods,
-//! so no step can take the Deployment below `replicas - maxUnavailable` available
-//! pods or above `replicas + maxSurge` pods.
+//! A rollout must replace all pods, and the application should stay available during this time. A
+//! rolling update therefore replaces a few pods at a time, within two limits:
+//!
+//! - No step raises the total number of pods above `replicas + maxSurge`.
+//! - No step lowers the number of available pods below `replicas - maxUnavailable`.
+//!
+//! For example, take 3 replicas with a `maxSurge` of 1 and a `maxUnavailable` of 0. The sizes of
+//! the old and the new ReplicaSet change as follows. The old ReplicaSet shrinks only after another
+//! new pod has become available.
+//!
+//! ```text
+//! old  3  3  2  2  1  1  0
+//! new  0  1  1  2  2  3  3
+//! ```
+//!
+//! Each call plans one step. It uses the `spec.replicas` of the ReplicaSets and their available
+//! pods, so it needs no memory of earlier steps.
+//!
+//! This file also plans the strategy `Recreate`, the scaling of a Deployment, and the deletion of
+//! old ReplicaSets.
 
 use std::cmp::Ordering;
 use std::sync::Arc;

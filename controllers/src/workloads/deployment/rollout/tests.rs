@@ -1,4 +1,5 @@
-//! Tables of steps, and a simulated rollout that checks the bounds at every step.
+//! Tests the planning of rollouts. Tables check single steps, and a simulated rollout checks
+//! `maxSurge` and `maxUnavailable` after every step.
 
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use proptest::prelude::*;
@@ -157,7 +158,8 @@ fn scaling_during_a_rollout_is_proportional() {
 
 #[test]
 fn scaling_divides_the_pods_between_the_old_and_the_new_set() {
-    // Replicas before and after; size and available pods of both sets; their next sizes.
+    // Each case has a name, the Deployment's replicas before and after the scaling, the size and
+    // the available pods of the old and the new ReplicaSet, and the two expected sizes.
     let cases = [
         ("an empty set gets nothing", 3, 5, [(0, 0), (3, 3)], [0, 5]),
         ("the new set is complete", 3, 3, [(1, 1), (3, 3)], [0, 3]),
@@ -174,7 +176,8 @@ fn scaling_divides_the_pods_between_the_old_and_the_new_set() {
         });
         let scaled = deployment(after, "web:2");
         let resizes = plan_scale(&scaled, &OwnedReplicaSets::classify(&scaled, owned.to_vec()));
-        // Also a set that keeps its size must learn the new number of replicas.
+        // A ReplicaSet that keeps its size must also be written, so that its annotations record the
+        // Deployment's new number of replicas.
         let active = owned.iter().filter(|set| replica_set_size(set) > 0).count();
         assert!(before == after || resizes.len() == active, "{name}");
         let next_size =
@@ -240,10 +243,11 @@ fn the_history_limit_deletes_the_oldest_sets() {
     assert_eq!(names, ["web-1"], "web:2 still has a pod, web:3 is within the limit");
 }
 
-/// Sets as a ReplicaSet controller would leave them once pods follow sizes,
-/// with `available` of the new pods serving so far.
+/// A simulated Deployment with its ReplicaSets. Pods are created and deleted as soon as a
+/// ReplicaSet's size changes, but the test decides when new pods become available.
 struct SimulatedRollout {
     deployment: Deployment,
+    /// The image, the size and the number of available pods of each ReplicaSet.
     sets: Vec<(String, i32, i32)>,
 }
 
@@ -278,8 +282,9 @@ impl SimulatedRollout {
 }
 
 proptest! {
-    /// For any bounds and any order in which pods become available, a rollout never
-    /// goes below the minimum, never exceeds the surge, and ends.
+    /// A rollout always keeps the minimum number of pods available, never exceeds `maxSurge`, and
+    /// finally completes. This must be true for all limits, and at whatever pace the new pods
+    /// become available.
     #[test]
     fn a_rollout_stays_within_its_bounds(
         replicas in 1..30i32,

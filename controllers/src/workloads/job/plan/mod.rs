@@ -1,4 +1,5 @@
-//! Plans the next step of a Job. Pure.
+//! Plans the next step of a Job: its new status, and which pods to create and delete. This module
+//! does no I/O.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,39 +26,43 @@ use crate::framework::meta;
 use crate::framework::pods;
 use crate::workloads::pod_control::MAX_PODS_PER_PASS;
 
-/// The writes of one pass. Each list is limited to what one pass may do; later
-/// passes do the rest.
+/// The writes of one pass for a Job. Each list is limited to the number of pods that one pass may
+/// write. Later passes handle the remaining pods.
 #[derive(Debug, Default, PartialEq)]
 pub(crate) struct JobPlan {
-    /// The status to write before anything else.
+    /// The Job's new status. It is written before any pod is changed.
     pub(crate) status: JobStatus,
-    /// Pods whose finalizer is removed: the status contains them.
+    /// The pods whose tracking finalizer is removed, because their result is already in the status
+    /// or does not count.
     pub(crate) untrack: Vec<Arc<Pod>>,
-    /// Surplus pods, deleted without being counted.
+    /// The pods that the Job does not need. They are deleted without being counted as failed.
     pub(crate) surplus: Vec<Arc<Pod>>,
-    /// Pods to delete because the job ends.
+    /// The active pods to delete, because the Job has succeeded or failed.
     pub(crate) delete: Vec<Arc<Pod>>,
     pub(crate) create: Vec<PlannedPod>,
-    /// Time until the next pass if nothing changes.
+    /// The time until the next pass is needed, even if nothing changes.
     pub(crate) next_pass_in: Option<Duration>,
 }
 
+/// A pod that the plan creates.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(crate) struct PlannedPod {
-    /// Its completion index, if the job is indexed.
+    /// The pod's completion index, if the Job is indexed.
     pub(crate) index: Option<i32>,
-    /// Failures of this index so far, counted and ignored, if the job limits them.
+    /// The numbers of counted and of ignored failures that this index has had so far. This is
+    /// `None` unless the Job has `backoffLimitPerIndex`.
     pub(crate) failures: Option<(i32, i32)>,
 }
 
-/// Time until a finished job is deleted; `None` if it stays.
+/// Returns the time until the `ttlSecondsAfterFinished` of a finished Job is over. Returns `None`
+/// if the Job has not finished or has no such limit.
 pub(crate) fn time_until_expiry(job: &Job, now: Timestamp) -> Option<Duration> {
     let ttl = job.spec.as_ref()?.ttl_seconds_after_finished?;
     let finished_at = job::end_of(job)?.last_transition_time.as_ref()?;
     Some(skiff_clock::elapsed(now, skiff_clock::later(finished_at.0, meta::seconds(ttl))))
 }
 
-/// Compares the job with the pods it owns.
+/// Compares a Job with the `observed` pods that it owns, and plans the writes of one pass.
 pub(crate) fn plan_job(
     job: &Job,
     observed: &[Arc<Pod>],
@@ -70,7 +75,7 @@ pub(crate) fn plan_job(
     let mut active: Vec<Arc<Pod>> =
         observed.iter().filter(|pod| pods::is_active(pod)).cloned().collect();
     if job::end(&plan.status).is_some() {
-        // Pods that outlived the end of the job.
+        // The Job has already finished. Release and delete the pods that are still left.
         plan.untrack = observed
             .iter()
             .filter(|pod| has_tracking_finalizer(pod))
@@ -154,7 +159,8 @@ pub(crate) fn plan_job(
     plan
 }
 
-/// Writes the number of live pods after the plan is applied.
+/// Sets the numbers of active, ready and terminating pods in the planned status. The pods that the
+/// plan deletes already count as terminating.
 fn set_pod_counts_in_status(plan: &mut JobPlan, observed: &[Arc<Pod>], active: &[Arc<Pod>]) {
     let to_i32 = |count: usize| i32::try_from(count).unwrap_or(i32::MAX);
     let pods_to_delete = plan.delete.iter().chain(&plan.surplus);
@@ -173,7 +179,8 @@ fn set_pod_counts_in_status(plan: &mut JobPlan, observed: &[Arc<Pod>], active: &
     plan.status.ready = Some(to_i32(ready_count));
 }
 
-/// The failure of the job, if it has exceeded one of its limits.
+/// Returns the outcome of a failed Job if the pod failure policy fails the Job, or if the Job has
+/// exceeded one of its limits.
 fn detect_job_failure(
     spec: &JobSpec,
     observed: &[Arc<Pod>],
@@ -211,8 +218,8 @@ fn detect_job_failure(
     None
 }
 
-/// Whether the restarts of containers within their pods exceed the limit for failed
-/// pods.
+/// Returns whether the container restarts in the Job's unfinished pods have reached the back-off
+/// `limit`. Restarts count only with the restart policy `OnFailure`.
 fn restarts_reach_backoff_limit(spec: &JobSpec, observed: &[Arc<Pod>], limit: i32) -> bool {
     let policy = spec.template.spec.as_ref().and_then(|pod| pod.restart_policy.as_deref());
     if policy != Some("OnFailure") {
@@ -226,7 +233,8 @@ fn restarts_reach_backoff_limit(spec: &JobSpec, observed: &[Arc<Pod>], limit: i3
     restarts >= i64::from(limit.max(1))
 }
 
-/// The success of the job, if it is complete. `has_no_active_pods` says that no pod is active.
+/// Returns the outcome of a successful Job if the Job meets its success policy, or if enough pods
+/// have succeeded.
 fn detect_job_success(
     spec: &JobSpec,
     results: &PodResults,
@@ -242,25 +250,29 @@ fn detect_job_success(
     }
     let is_complete = match spec.completions {
         Some(completions) => results.succeeded >= completions,
-        // A work queue: complete when one pod has succeeded and the others have ended.
+        // A Job without `completions` processes a work queue. It is complete when one pod has
+        // succeeded and no other pod is active.
         None => results.succeeded > 0 && has_no_active_pods,
     };
     let message = "Reached expected number of succeeded pods";
     is_complete.then(|| JobOutcome::success("CompletionsReached", message))
 }
 
-/// Input to the number of pods of an unfinished job.
+/// Plans which pods an unfinished Job creates and deletes. Its fields are the inputs of this
+/// decision.
 struct PodPlanner<'a> {
     spec: &'a JobSpec,
     observed: &'a [Arc<Pod>],
     results: &'a PodResults,
-    /// Failed pods that need a replacement, by index.
+    /// The failed pods that need a replacement. The key is the completion index.
     awaiting_replacement: &'a BTreeMap<i32, Arc<Pod>>,
-    /// Remaining back-off of the whole job.
+    /// The remaining back-off of the whole Job, or `None` if pods may be created now.
     job_back_off: Option<Duration>,
 }
 
 impl PodPlanner<'_> {
+    /// Compares the number of `active` pods with the desired number, and adds the surplus pods or
+    /// the missing pods to `plan`.
     fn plan_active_pods(&self, active: &[Arc<Pod>], now: Timestamp, plan: &mut JobPlan) {
         let parallelism = usize::try_from(self.spec.parallelism.unwrap_or(1)).unwrap_or(0);
         let desired = match self.spec.completions {
@@ -325,6 +337,8 @@ impl PodPlanner<'_> {
         }
     }
 
+    /// Plans the pod for `index`. If the new pod replaces `failed_pod`, it continues the failure
+    /// counts of that pod.
     fn plan_indexed_pod(&self, index: i32, failed_pod: Option<&Arc<Pod>>) -> PlannedPod {
         let has_limit_per_index = self.results.failed_indexes.is_some();
         if !has_limit_per_index {
@@ -345,13 +359,17 @@ impl PodPlanner<'_> {
         PlannedPod { index: Some(index), failures: Some((counted, ignored)) }
     }
 
-    /// The pods beyond `desired`: first those whose index is out of range or taken by
-    /// another pod, then those that have made the least progress.
+    /// Selects the active pods to delete, so that at most `desired` pods remain.
+    ///
+    /// It first selects the pods whose index is out of range or is taken by another pod. Then it
+    /// selects the pods that have made the least progress.
     fn select_surplus_pods(&self, active: &[Arc<Pod>], desired: usize) -> Vec<Arc<Pod>> {
+        // Sort the pods that have made the most progress first.
         let mut sorted = active.to_vec();
         sorted.sort_by_key(|pod| {
             let is_bound = !pods::node_name(pod).is_empty();
-            // An earlier pass may have released a pod and failed to delete it.
+            // A pod without the finalizer sorts last. An earlier pass may have removed its
+            // finalizer and then failed to delete it.
             let progress = (
                 has_tracking_finalizer(pod),
                 is_bound,

@@ -1,5 +1,5 @@
-//! Simulated Jobs: the tests end the pods, and only the status and the back-off survive
-//! from one pass to the next.
+//! Tests the Job plans in a simulation. The tests decide when pods finish. Only the Job's status
+//! and its back-off are carried from one pass to the next.
 
 use std::collections::BTreeSet;
 
@@ -47,7 +47,7 @@ impl Simulation {
         world
     }
 
-    /// Runs passes until they change nothing.
+    /// Runs passes until a pass changes neither the status nor the pods.
     fn run_until_stable(&mut self) {
         for _ in 0..50 {
             let before = (self.job.status.clone(), self.pods.clone());
@@ -63,7 +63,8 @@ impl Simulation {
         self.pass_with_write_limit(usize::MAX);
     }
 
-    /// Runs a pass that dies after this many writes.
+    /// Runs a pass that crashes after `writes` writes. The status is the first write, and the
+    /// remaining number limits each list of the plan.
     fn pass_with_write_limit(&mut self, writes: usize) {
         let mut plan =
             plan_job(&self.job, &into_arcs(self.pods.clone()), &mut self.back_off, at(self.now));
@@ -110,6 +111,7 @@ impl Simulation {
         }
     }
 
+    /// Returns the completion index of each active pod, or `-` for a pod without an index.
     fn running_indexes(&self) -> Vec<String> {
         let active = self.pods.iter().filter(|pod| pods::is_active(pod));
         active
@@ -117,8 +119,8 @@ impl Simulation {
             .collect()
     }
 
-    /// Ends the running pod of an index (or the first one) with this exit code, and
-    /// waits until it may be replaced.
+    /// Lets the running pod of `index` (or the first running pod) exit with `code`. Then advances
+    /// the clock until the pod may be replaced.
     fn finish_pod(&mut self, index: Option<i32>, code: i32) {
         let pod = (self.pods.iter_mut())
             .find(|pod| pods::is_active(pod) && (index.is_none() || completion_index(pod) == index))
@@ -139,7 +141,8 @@ impl Simulation {
         self.job.status.as_ref().unwrap()
     }
 
-    /// Type and reason of the condition that ended the job.
+    /// Returns the type and the reason of the Job's final condition, or `None` if the Job has not
+    /// finished.
     fn final_condition(&self) -> Option<(&str, &str)> {
         let end = job::end(self.status())?;
         Some((end.type_.as_str(), end.reason.as_deref().unwrap()))
@@ -150,7 +153,7 @@ impl Simulation {
     }
 }
 
-/// An event in the life of a job: a pod ends, or a pass dies after some writes.
+/// An event in the simulation of a Job: a pod finishes, or a pass crashes after some writes.
 #[derive(Debug, Clone)]
 enum SimulationEvent {
     End(usize, bool),
@@ -453,7 +456,7 @@ fn retries_wait_for_the_failures_since_the_last_success() {
         world.finish_pod(None, code);
     }
     let pods = into_arcs(world.pods.iter().filter(|pod| !pods::is_active(pod)).cloned().collect());
-    // The last one ended 700 seconds ago, the only one since the success.
+    // The last pod failed 700 seconds ago. It is the only failure since the successful pod.
     let failed_at = world.now - 700;
     let next =
         |second| plan_job(&world.job, &pods, &mut JobBackOff::default(), at(second)).next_pass_in;
@@ -564,7 +567,7 @@ fn the_failure_policy_spares_pods_that_a_suspension_deleted() {
     job.spec.as_mut().unwrap().suspend = Some(true);
     world.finish_pod(None, 143);
     assert_eq!(world.final_condition(), Some(("Failed", "PodFailurePolicy")));
-    // The same end of a pod that lost its finalizer and was deleted.
+    // Now the pod exits in the same way, but after it has lost its finalizer and was deleted.
     world.job = job;
     world.pods[0].metadata.deletion_timestamp = Some(meta::time(at(world.now)));
     world.run_until_stable();

@@ -1,4 +1,5 @@
-//! Tables for single plans, and a model that runs many of them against events.
+//! Tests of the StatefulSet controller. Tables check single plans, and `model` runs many plans
+//! against random events.
 
 mod model;
 mod stuck;
@@ -16,7 +17,7 @@ use crate::testing;
 use crate::testing::at;
 use crate::workloads::revisions::REVISION_LABEL;
 
-/// The set `web` with the label `app=web`.
+/// Returns the StatefulSet `web`, which selects the label `app=web`.
 pub(super) fn stateful_set(replicas: i32) -> StatefulSet {
     let match_labels = testing::labels(&[("app", "web")]);
     StatefulSet {
@@ -44,7 +45,8 @@ pub(super) fn claim_template(name: &str) -> PersistentVolumeClaim {
     }
 }
 
-/// A pod of `web`: its ordinal, its revision, and its state.
+/// Returns a pod of the StatefulSet `web`. `state` is `ready`, `just ready`, `deleting` or
+/// `failed`. Any other state gives a pod that is not ready.
 fn pod_in_state(ordinal: i32, revision: &str, state: &str) -> Arc<Pod> {
     let name = pod_name("web", ordinal);
     let mut pod = match state {
@@ -78,7 +80,8 @@ fn observed_state<'a>(
     }
 }
 
-/// The steps in short: `+1 new` creates, `-1` deletes.
+/// Returns each step as a short text: `+1 new` creates pod 1 from the revision `new`, and `-1`
+/// deletes pod 1.
 fn summarize_steps(steps: &[PlanStep]) -> Vec<String> {
     let name = |pod: &Pod| meta::name(&pod.metadata).trim_start_matches("web-").to_owned();
     let text = |step: &PlanStep| match step {

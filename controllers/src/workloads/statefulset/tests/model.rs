@@ -1,6 +1,8 @@
-//! Model of a cluster with one StatefulSet. Random events change pods and spec between
-//! passes, some passes see an outdated state, and some writes fail after they took
-//! effect. Whatever happens, the promises of the set hold, and it ends as specified.
+//! A model-based test of a cluster with one StatefulSet.
+//!
+//! Between passes, random events change the pods and the spec. Some passes see an outdated state,
+//! and some writes fail after they have taken effect. Whatever happens, the guarantees of the
+//! StatefulSet must hold, and the pods must finally match the spec.
 
 use std::collections::BTreeMap;
 
@@ -10,21 +12,21 @@ use super::*;
 
 #[derive(Debug, Clone)]
 enum ModelEvent {
-    /// The controller makes a pass, on the state of so many events ago.
+    /// The controller runs a pass that sees the state as it was `lag` events ago.
     Pass { lag: usize },
-    /// The pod of an ordinal becomes ready.
+    /// The pod with this ordinal becomes ready.
     Ready(i32),
-    /// It becomes unready.
+    /// The pod with this ordinal becomes unready.
     Unready(i32),
-    /// It fails for good, like one that its node evicts.
+    /// The pod with this ordinal fails permanently, as if its node had evicted it.
     Fail(i32),
-    /// Its deletion ends.
+    /// The pod with this ordinal is removed, if it is terminating.
     Gone(i32),
-    /// The user scales the set.
+    /// The user scales the StatefulSet to this number of replicas.
     Scale(i32),
-    /// The user changes the template.
+    /// The user changes the StatefulSet's pod template.
     Update,
-    /// The user changes the partition.
+    /// The user sets the partition of the rolling update to this ordinal.
     Partition(i32),
 }
 
@@ -44,10 +46,12 @@ fn arbitrary_event() -> impl Strategy<Value = ModelEvent> {
 #[derive(Debug, Clone)]
 struct ClusterModel {
     set: StatefulSet,
-    /// Number of the newest template, and of the one below the partition.
+    /// The number of the newest pod template.
     update_revision: u32,
+    /// The number of the pod template that the pods below the partition get.
     current_revision: u32,
-    /// The pods on the server. A map, since it refuses a second pod of a name.
+    /// The pods on the API server, by ordinal. Like the API server, the map cannot contain two pods
+    /// with the same name.
     pods: BTreeMap<i32, Arc<Pod>>,
 }
 
@@ -80,7 +84,7 @@ impl ClusterModel {
         });
     }
 
-    /// The plan of a pass that sees `observed`.
+    /// Returns the steps that a pass plans if its caches show the state `observed`.
     fn plan_steps(&self, observed: &Self) -> Vec<PlanStep> {
         let names =
             [observed.current_revision, observed.update_revision].map(|number| number.to_string());
@@ -92,7 +96,7 @@ impl ClusterModel {
         plan_stateful_set(&view).steps
     }
 
-    /// Applies a plan as the server does.
+    /// Changes the pods in the model as the API server would for these steps.
     fn apply_steps(&mut self, steps: Vec<PlanStep>) {
         for step in steps {
             match step {
@@ -102,7 +106,8 @@ impl ClusterModel {
                 }
                 PlanStep::DeletePod(pod) | PlanStep::DeleteFailedPod(_, pod) => {
                     let ordinal = ordinal_in_pod_name("web", meta::name(&pod.metadata)).unwrap();
-                    // An unscheduled pod and a failed one are gone at once.
+                    // The deletion only marks the pod as terminating. A later `Gone` event removes
+                    // the pod.
                     if let Some(stored_pod) = self.pods.get_mut(&ordinal) {
                         Arc::make_mut(stored_pod).metadata.deletion_timestamp =
                             Some(meta::time(at(1)));
@@ -146,7 +151,8 @@ impl ClusterModel {
         self.pods.iter().filter(|(_, pod)| is_available(pod)).map(|(ordinal, _)| *ordinal).collect()
     }
 
-    /// Checks what a plan on the newest state may do.
+    /// Asserts that a plan for the newest state respects the partition, `max_unavailable` and the
+    /// order of the pods.
     fn assert_steps_are_allowed(&mut self, steps: &[PlanStep], max_unavailable: i32) {
         let available = self.available_ordinals();
         let replicas = self.spec_mut().replicas.unwrap();
@@ -199,7 +205,8 @@ proptest! {
         for event in &events {
             model.apply_event(event);
             if let ModelEvent::Pass { lag } = event {
-                // Another leader, or a broken watch: the server refuses what is outdated.
+                // With a lag, the pass simulates another leader or a broken watch. The API server
+                // rejects its outdated writes.
                 let observed = &past[past.len().saturating_sub(1 + lag)];
                 let steps = model.plan_steps(observed);
                 if *lag == 0 {
@@ -213,7 +220,7 @@ proptest! {
             }
             past.push(model.clone());
         }
-        // Now all pods work, and deletions end.
+        // From now on, every pod becomes ready, and every terminating pod is removed.
         for _ in 0..60 {
             let steps = model.plan_steps(&model);
             model.assert_steps_are_allowed(&steps, max_unavailable);

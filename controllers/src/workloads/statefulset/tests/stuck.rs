@@ -1,8 +1,8 @@
-//! Tests of sets in which two pods would wait for each other.
+//! Tests of StatefulSets in which two pods would wait for each other.
 
 use super::*;
 
-/// A pod whose container waits for this reason.
+/// Returns a pending pod whose container is waiting with this `reason` and `message`.
 fn pod_with_waiting_container(
     ordinal: i32,
     revision: &str,
@@ -75,7 +75,8 @@ fn an_unschedulable_pod_is_replaced_if_the_template_has_other_needs() {
     for (template, expected) in [
         (json!({"containers": requests("2")}), ""),
         (json!({"containers": requests("1")}), "-0"),
-        // The pod's request may come from a LimitRange.
+        // A LimitRange may have added the pod's request, so a template without requests is no
+        // reason to replace the pod.
         (json!({"containers": [{"name": "web"}]}), ""),
         (json!({"containers": [{"name": "web", "resources": {"limits": {"cpu": "2"}}}]}), ""),
         (json!({"containers": [{"name": "web", "resources": {"limits": {"cpu": "1"}}}]}), "-0"),
@@ -98,7 +99,7 @@ fn a_parallel_set_repairs_a_pod_that_the_unready_ones_above_it_need() {
     let successor =
         |ordinal, revision| with_creation_time(3, pod_in_state(ordinal, revision, "unready"));
     let ready = |ordinal| pod_in_state(ordinal, "old", "ready");
-    // The revision "old" as the update is a rollback.
+    // If the update revision is `old`, the case is a rollback.
     for (name, update, pods, expected) in [
         ("never reached", "old", [bad(0), untouched(1), untouched(2)], "-0"),
         ("one at a time", "old", [bad(0), bad(1), untouched(2)], "-1"),
