@@ -82,7 +82,7 @@ impl Election {
             cancel.run_until_cancelled(holder_rx.changed()).await;
             while !cancel.is_cancelled() {
                 let holder = holder_rx.borrow_and_update().clone().unwrap_or(Holder::Nobody);
-                info!(lease = self.name, ?holder, "elected");
+                info!(lease = self.name, ?holder, "the holder of the Lease was elected");
                 let term = cancel.child_token();
                 let cancel_on_new_holder = async {
                     cancel.run_until_cancelled(holder_rx.changed()).await;

@@ -142,7 +142,7 @@ impl PodCollector {
         let params = params.preconditions(meta::same_uid_preconditions(&pod.metadata));
         ignore_not_found(api.delete(&key.name, &params).await)
             .doing(|| format!("delete pod {key}"))?;
-        info!(pod = %key, ?why, "removed");
+        info!(pod = %key, ?why, "deleted the pod");
         Ok(())
     }
 }

@@ -98,7 +98,7 @@ pub async fn run_with(
     if let Some(cluster) = config.cluster_cidr.get(skiff_ip::Family::V4)
         && (mask < cluster.prefix_len() || mask > 30)
     {
-        bail!("the node CIDR mask is {mask}, it must be from {} to 30", cluster.prefix_len());
+        bail!("the node CIDR mask is {mask}, but it must be from {} to 30", cluster.prefix_len());
     }
     let mut backoff = Backoff::default();
     loop {
@@ -149,7 +149,7 @@ async fn start_and_supervise(
         // instead of waiting forever.
         Some(Err(err)) = tasks.join_next() => std::panic::resume_unwind(err.try_into_panic()?),
         () = context.caches.synced() => {
-            info!(controllers = controllers.len(), "caches are filled, controllers start");
+            info!(controllers = controllers.len(), "the caches are filled, starting the controllers");
             for ControllerTask { name, work } in controllers {
                 tasks.spawn(subtask(Work::Controller, move || name.into(), work).boxed());
             }
@@ -178,7 +178,11 @@ impl TaskBuilder<'_> {
         &self,
         (controller, queue): (Arc<C>, Queue<C::Key>),
     ) -> ControllerTask {
-        debug_assert!(canonical_controller_name(C::NAME).is_some(), "--without lacks {}", C::NAME);
+        debug_assert!(
+            canonical_controller_name(C::NAME).is_some(),
+            "--without does not know the controller {}",
+            C::NAME
+        );
         let cancel = self.cancel.clone();
         if self.without.controller(C::NAME) {
             named_task(C::NAME, runner::discard_queued_keys(queue.untyped, cancel))
@@ -290,7 +294,7 @@ async fn supervise(
             // A task may exit because of the cancellation before this `select!` sees the
             // cancellation. That is not an error.
             Ok(Ok(())) if cancel.is_cancelled() => Ok(()),
-            Ok(Ok(())) => Err(anyhow::anyhow!("a controller task ended unexpectedly")),
+            Ok(Ok(())) => Err(anyhow::anyhow!("a controller task exited unexpectedly")),
             Ok(Err(err)) => Err(err.context("a controller failed")),
             // The panic drops `tasks`, which aborts the other tasks.
             Err(err) if err.is_panic() => std::panic::resume_unwind(err.into_panic()),

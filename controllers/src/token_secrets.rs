@@ -119,7 +119,8 @@ fn plan_token_secret<'a>(
             && !(started..=skiff_clock::later(now, ACCOUNT_TIMEOUT)).contains(&created) =>
         {
             TokenSecretPlan::Warn(
-                "no account has that name and uid; create it, or delete the Secret",
+                "no ServiceAccount has that name and uid; create the account, or delete the \
+                 Secret",
             )
         }
         None if uid.is_none() && !wait.is_zero() => TokenSecretPlan::Wait(wait),
@@ -164,7 +165,7 @@ impl Controller for TokenSecrets {
             TokenSecretPlan::Delete => {
                 let deleted = self.context.delete(&*secret, meta::unchanged_preconditions).await;
                 deleted.doing(|| format!("delete secret {key}"))?;
-                tracing::info!(secret = %key, ?account, "deleted a token Secret without account");
+                tracing::info!(secret = %key, ?account, "deleted a token Secret because its ServiceAccount does not exist");
             }
             TokenSecretPlan::Warn(why) => {
                 let message = format!("No token for ServiceAccount {:?}: {why}", account.name);
@@ -203,7 +204,10 @@ impl TokenSecrets {
         let mut put = |key: &str, value: &str| data.insert(key.into(), ByteString(value.into()));
         if non_empty_value(secret, "token").is_none() {
             let token = (self.issue)(account, meta::name(&secret.metadata));
-            put("token", &token.map_err(|err| Error::Invalid(format!("sign a token: {err:#}")))?);
+            put(
+                "token",
+                &token.map_err(|err| Error::Invalid(format!("cannot sign a token: {err:#}")))?,
+            );
         }
         if non_empty_value(secret, "namespace").is_none() {
             put("namespace", meta::namespace(&secret.metadata));

@@ -147,7 +147,8 @@ fn unknown_part_message(name: &str) -> String {
     )
     .join(", ");
     format!(
-        "{name:?} is no part that can be left out; use {SCHEDULER}, {CONTROLLERS}, {NONE}, or single controllers: {known}"
+        "{name:?} is not a part that can be left out; use {SCHEDULER}, {CONTROLLERS}, {NONE}, \
+         or the names of single controllers: {known}"
     )
 }
 

@@ -204,7 +204,10 @@ impl ManagedDaemonSet {
         let namespace = api.get(NAMESPACE).await.doing(|| format!("get namespace {NAMESPACE}"))?;
         let saved = meta::annotation(&namespace.metadata, &key).unwrap_or("{}");
         serde_json::from_str(saved).map_err(|err| {
-            Error::Invalid(format!("correct or remove {key} of namespace {NAMESPACE}: {err}"))
+            Error::Invalid(format!(
+                "the annotation {key} of namespace {NAMESPACE} is invalid; correct or remove \
+                 it: {err}"
+            ))
         })
     }
 

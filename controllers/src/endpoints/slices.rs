@@ -514,7 +514,7 @@ mod tests {
         assert_eq!(
             count_writes(&plan_slices(&service, &[], slices.clone())),
             (0, 0, 0),
-            "and nothing twice"
+            "a second pass writes nothing"
         );
 
         let plan_for_pods = |numbers: std::ops::Range<u32>, observed: &[Arc<EndpointSlice>]| {

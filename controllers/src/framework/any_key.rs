@@ -40,7 +40,7 @@ impl AnyKey {
     /// Returns the wrapped key. Panics if the key is not of type `K`.
     pub(crate) fn downcast<K: QueueKey>(&self) -> &K {
         let key: &dyn Any = &*self.0;
-        key.downcast_ref().expect("a queue holds keys of one type")
+        key.downcast_ref().expect("all keys in a work queue must have the same type")
     }
 }
 

@@ -161,7 +161,11 @@ mod tests {
         let countdowns = Countdowns::new();
         let seconds = async |uid, limits| seconds_until_limit(&countdowns, uid, limits).await;
         assert_eq!(seconds("1", &[("a", TEN_SECONDS)][..]).await, 10);
-        assert_eq!(seconds("1", &[("a", TEN_SECONDS)]).await, 0, "it stays over");
+        assert_eq!(
+            seconds("1", &[("a", TEN_SECONDS)]).await,
+            0,
+            "a finished countdown remains finished"
+        );
         assert_eq!(
             seconds("1", &[("a", Duration::MAX), ("b", TEN_SECONDS)]).await,
             10,

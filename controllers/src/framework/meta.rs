@@ -164,7 +164,7 @@ pub(crate) fn reference_from_metadata(
 /// selector has an unknown operator.
 pub(crate) fn selector(selector: &LabelSelector) -> Result<Selector, Error> {
     Selector::try_from(selector.clone())
-        .map_err(|err| Error::Invalid(format!("label selector: {err}")))
+        .map_err(|err| Error::Invalid(format!("invalid label selector: {err}")))
 }
 
 /// Returns whether a workload's selector matches the object's labels. An empty selector matches

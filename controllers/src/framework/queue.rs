@@ -517,7 +517,11 @@ mod tests {
             queue.reset_backoff(&"a");
             queue.finish_pass(&"a");
             queue.add("a");
-            assert_eq!(take_ready_key(&queue).await, Some("a"), "a success ends it");
+            assert_eq!(
+                take_ready_key(&queue).await,
+                Some("a"),
+                "a successful pass resets the back-off"
+            );
             delays_milli
         };
         let expected = [0, 10, 20, 40, 80, 160, 320, 640, 1000];
@@ -538,7 +542,11 @@ mod tests {
         tokio::time::advance(MAX_BACKOFF_AFTER_CHANGE).await;
         assert_eq!(take_ready_key(&queue).await, None, "nothing changed");
         queue.add("a");
-        assert_eq!(take_ready_key(&queue).await, Some("a"), "it has rested, and a change adds it");
+        assert_eq!(
+            take_ready_key(&queue).await,
+            Some("a"),
+            "the shortest back-off is over, so a change makes the key ready"
+        );
     }
 
     #[tokio::test(start_paused = true)]
@@ -548,7 +556,10 @@ mod tests {
         queue.add_after("b", Duration::from_secs(u64::try_from(i64::MAX).unwrap()));
         assert_eq!(take_ready_key(&queue).await, None);
         tokio::time::advance(Duration::from_secs(24 * 3600)).await;
-        assert!(take_ready_key(&queue).await.is_some(), "it may look again early");
+        assert!(
+            take_ready_key(&queue).await.is_some(),
+            "a very long delay is shortened to one day"
+        );
     }
 
     #[tokio::test(start_paused = true)]

@@ -177,9 +177,21 @@ fn handle_finished_pass(controller: &str, queue: &UntypedQueue, finished_pass: F
         Err(err) => {
             let retry = queue.retry_with_backoff(&key);
             if err.is_expected() {
-                debug!(controller, ?key, ?retry, error = chain(&err), "pass incomplete");
+                debug!(
+                    controller,
+                    ?key,
+                    ?retry,
+                    error = chain(&err),
+                    "the controller's pass is incomplete and will be retried"
+                );
             } else {
-                warn!(controller, ?key, ?retry, error = chain(&err), "pass failed");
+                warn!(
+                    controller,
+                    ?key,
+                    ?retry,
+                    error = chain(&err),
+                    "the controller's pass failed and will be retried"
+                );
             }
         }
     }
@@ -187,7 +199,12 @@ fn handle_finished_pass(controller: &str, queue: &UntypedQueue, finished_pass: F
     // Passes repeat without end if another client keeps undoing the controller's writes, or if the
     // writes of each pass queue the next pass.
     if queue.should_warn_of_endless_passes(&key) {
-        warn!(controller, ?key, "passes repeat without end, slowing them down");
+        warn!(
+            controller,
+            ?key,
+            "the controller keeps reconciling the same key, so its passes for this key are \
+             slowed down"
+        );
     }
 
     // From now on, the queue may return the key again.

@@ -158,7 +158,7 @@ impl KindWatches {
             .or_else(|| in_group.find(|(candidate, _)| candidate.matches_kind_name(&kind.kind)));
         found.map(|(_, known)| known.served.clone()).ok_or_else(|| {
             self.discover_again();
-            Error::Unfinished(format!("the server does not serve {}.{}", kind.kind, kind.group))
+            Error::Unfinished(format!("the API server does not serve {}.{}", kind.kind, kind.group))
         })
     }
 

@@ -292,7 +292,10 @@ impl GarbageCollector {
         // Another client may just have changed the object's owners, or deleted the object with
         // another propagation policy. Then the plan is outdated.
         if TrackedObject::from_metadata(&object.kind, &live.meta) != *object {
-            return Err(Error::Unfinished(format!("{} has changed", object.name)));
+            return Err(Error::Unfinished(format!(
+                "cannot delete {} yet because it has changed",
+                object.name
+            )));
         }
         let params = match policy {
             PropagationPolicy::Orphan => DeleteParams::orphan(),
@@ -312,7 +315,12 @@ impl GarbageCollector {
         }
         ignore_missing_object(&object.name, deleted)
             .doing(|| format!("delete {} {}", object.kind.kind, object.name))?;
-        debug!(kind = object.kind.kind, name = object.name, ?policy, "collected");
+        debug!(
+            kind = object.kind.kind,
+            name = object.name,
+            ?policy,
+            "deleted an object whose owners are gone"
+        );
         Ok(())
     }
 
@@ -382,8 +390,8 @@ impl GarbageCollector {
                     let kind = served.resource.kind;
                     let group = served.resource.group;
                     let why = format!(
-                        "{kind}.{group} cannot be listed; repair its API, or remove the finalizer \
-                         {ORPHAN} if this object owns none"
+                        "{kind}.{group} cannot be listed; repair its API, or remove the \
+                         finalizer {ORPHAN} if this object owns no objects of that kind"
                     );
                     self.record_warning(object, Some(uid), "OrphaningDelayed", why.clone());
                     return Err(Error::Unfinished(why));
@@ -444,7 +452,7 @@ impl GarbageCollector {
             if let Ok(action) = self.decide_action(uid, &object).await
                 && let Err(error) = self.apply_action(uid, &object, action).await
             {
-                debug!(%error, name = object.name, "will be collected after its owner");
+                debug!(%error, name = object.name, "cannot delete the dependent now, it will be deleted after its owner");
             }
         }
     }

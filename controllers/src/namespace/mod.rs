@@ -161,7 +161,12 @@ impl Controller for NamespaceController {
                 return Ok(Next::After(wait));
             }
             let groups = &remaining.unavailable;
-            warn!(name, ?groups, "aggregated API servers may keep objects of a deleted namespace");
+            warn!(
+                name,
+                ?groups,
+                "finalizing the namespace although aggregated API servers did not respond; they \
+                 may keep objects of the deleted namespace"
+            );
         }
         // If other finalizers will keep the namespace, update its conditions first. They must not
         // claim that content remains.
@@ -304,7 +309,10 @@ fn plan_conditions(
     now: jiff::Timestamp,
 ) -> Vec<NamespaceCondition> {
     let unavailable = (!content.unavailable.is_empty()).then(|| {
-        format!("The API servers of these groups do not answer: {}", content.unavailable.join(", "))
+        format!(
+            "The API servers of these groups do not respond: {}",
+            content.unavailable.join(", ")
+        )
     });
     let refused = (!content.deletion_failures.is_empty()).then(|| {
         let count = content.deletion_failures.len();

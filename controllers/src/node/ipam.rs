@@ -84,11 +84,11 @@ impl NodeIpamController {
             // this CIDR. Forget the assignment.
             self.pending_assignments.lock().remove(uid);
         }
-        ignore_not_found(patched).doing(|| format!("give {block} to node {name}"))?;
+        ignore_not_found(patched).doing(|| format!("assign pod CIDR {block} to node {name}"))?;
         self.pending_assignments
             .lock()
             .insert(uid.to_owned(), CidrAssignment { block, written: true });
-        info!(node = name, %block, "pod addresses given");
+        info!(node = name, %block, "assigned pod CIDRs to the node");
         Ok(())
     }
 }

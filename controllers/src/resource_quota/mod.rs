@@ -115,7 +115,8 @@ impl ResourceQuotaController {
         }
         let discovered =
             discovered.get_or_try_init(|| discover_resources(&self.context.client)).await;
-        let served = &discovered.doing(|| "discover what quotas count".to_owned())?.served;
+        let served =
+            &discovered.doing(|| "discover the kinds that quotas count".to_owned())?.served;
         let found =
             served.iter().find(|kind| kind.namespaced && kind.has_group_and_plural(group, plural));
         Ok(found.map(|kind| kind.resource.clone()))

@@ -216,7 +216,13 @@ impl VolumeBinder {
             return Ok(());
         }
         if is_built_in(provisioner) {
-            let busy = |_| Error::Unfinished("the claim waits for other directories".into());
+            let busy = |_| {
+                Error::Unfinished(
+                    "the claim must wait because too many other volume directories are being \
+                     created or deleted"
+                        .into(),
+                )
+            };
             let is_slow = matches!(nas::server_and_path_of_class(class), Ok(Some(_)));
             let _permit =
                 is_slow.then(|| self.slow_operations.try_acquire()).transpose().map_err(busy)?;
@@ -277,7 +283,7 @@ impl VolumeBinder {
                 status.put(&["capacity", "storage"], size);
             }
             self.patch_claim_status(&claim, status).await?;
-            info!(claim = %Key::of(&claim.metadata), volume = name, "bound");
+            info!(claim = %Key::of(&claim.metadata), volume = name, "bound the claim to the volume");
         } else if claim.status.as_ref().and_then(|status| status.access_modes.as_ref()) != modes {
             self.patch_claim_status(&claim, json!({"accessModes": modes})).await?;
         }
@@ -340,7 +346,9 @@ impl VolumeBinder {
         };
         let bound::VolumePlan::Release(reclaim) = bound::plan_volume(&volume, claim.as_ref())
         else {
-            return Err(Error::Unfinished(format!("the caches lag behind volume {key}")));
+            return Err(Error::Unfinished(format!(
+                "cannot release volume {key} yet because the caches are stale"
+            )));
         };
         let is_fresh = self.local.newly_provisioned.lock().contains(&key.name);
         if reclaim == ReclaimAction::DeleteDirectory
@@ -361,7 +369,12 @@ impl VolumeBinder {
             // ready again.
             ReclaimAction::DeleteDirectory if !self.local.can_delete_directory(&volume) => {}
             ReclaimAction::DeleteDirectory => {
-                let busy = |_| Error::Unfinished(format!("volume {key} waits for other deletions"));
+                let busy = |_| {
+                    Error::Unfinished(format!(
+                        "volume {key} must wait because too many other volume directories are being \
+                         created or deleted"
+                    ))
+                };
                 let _permit = self.slow_operations.try_acquire().map_err(busy)?;
                 if let Err(error) = self.local.delete_volume(&volume).await {
                     let message = crate::framework::error::chain(&error);
@@ -397,8 +410,9 @@ impl VolumeBinder {
         let name = meta::name(&volume.metadata);
         let patch = json!({"spec": {"claimRef": {"uid": null}}});
         let message = format!(
-            "volume {name} keeps its files, because its claimRef has a uid that is unknown here; \
-             bind it to the claim of that name with `skiffctl patch pv {name} -p '{patch}'`"
+            "volume {name} keeps its files, because its claimRef has a uid that is unknown in \
+             this cluster; bind it to the claim of that name with \
+             `skiffctl patch pv {name} -p '{patch}'`"
         );
         let notice = Notice::new(Severity::Warning, "ClaimUnknown", message);
         if let Some(claim) = same_name_claim {

@@ -164,7 +164,10 @@ fn plan_unbound_claim(
             ClaimPlan::Wait(Notice::new(
                 Warning,
                 "ProvisioningFailed",
-                format!("no free volume fits, and StorageClass \"{name}\" has no provisioner"),
+                format!(
+                    "no free volume fits the claim, and StorageClass \"{name}\" has no \
+                     provisioner"
+                ),
             ))
         }
         Some(_) => ClaimPlan::Provision,

@@ -73,7 +73,10 @@ impl VolumeRecorder {
             self.get_from_agent(url(node, name, "/hasFiles", None)).await?.unwrap_or_default();
         match serde_json::from_str(response.lines().last().unwrap_or_default()) {
             Ok(Report::Done(1)) => Ok(true),
-            _ => Err(Error::Unfinished(format!("volume {name} waits for the upgrade of {node}"))),
+            _ => Err(Error::Unfinished(format!(
+                "cannot check the directory of volume {name} until the agent of node {node} is \
+                 upgraded"
+            ))),
         }
     }
 

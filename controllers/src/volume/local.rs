@@ -102,14 +102,16 @@ impl LocalProvisioner {
                     return Ok(());
                 }
                 Err(ProvisioningRefusal::NodeGone(node)) => {
-                    report_failure(format!("node \"{node}\" cannot take it"));
+                    report_failure(format!("node \"{node}\" cannot store the volume"));
                     let forget = json!({"metadata": {"annotations": {SELECTED_NODE: null}}});
                     self.context.patch(claim, forget, false).await?;
                     return Ok(());
                 }
                 Err(ProvisioningRefusal::NoNode) => {
-                    report_failure("no node can take it".to_owned());
-                    return Err(Error::Unfinished("no node for a local volume".into()));
+                    report_failure("no node can store the volume".to_owned());
+                    return Err(Error::Unfinished(
+                        "no node is available for a local volume".into(),
+                    ));
                 }
             };
         let source = source_claim(claim).and_then(|key| caches.claims.get(&key));
@@ -148,7 +150,7 @@ impl LocalProvisioner {
                 .doing(|| format!("create volume {name}"))
                 .inspect_err(|error| report_failure(crate::framework::error::chain(error)))?,
         };
-        info!(volume = name, "created");
+        info!(volume = name, "created the volume");
         if let Some(warning) =
             unknown_parameters_warning(class).filter(|_| component == LOCAL_PROVISIONER)
         {
@@ -183,13 +185,13 @@ impl LocalProvisioner {
         let names: Vec<&str> = ready.map(|node| meta::name(&node.metadata)).collect();
         for node in copies(volume) {
             if !names.contains(&node) || self.delete_directory(name, node).await.is_err() {
-                warn!(volume = name, node, "a copy of the volume stays");
+                warn!(volume = name, node, "cannot delete a copy of the volume on another node");
             }
         }
         self.remove_finalizer(volume).await?;
         let deleted = self.context.delete(volume, meta::same_uid_preconditions).await;
         deleted.doing(|| format!("delete volume {name}"))?;
-        info!(volume = name, "deleted");
+        info!(volume = name, "deleted the volume");
         Ok(())
     }
 
@@ -258,7 +260,10 @@ pub(super) fn unsupported_claim_reason(
     } else if (spec.data_source.is_some() || spec.data_source_ref.is_some())
         && source_claim(claim).is_none()
     {
-        Some("claim.spec.dataSource must be a claim; snapshots need the class of a CSI driver")
+        Some(
+            "claim.spec.dataSource must be a claim; restoring a snapshot needs the StorageClass \
+             of a CSI driver",
+        )
     } else {
         None
     }

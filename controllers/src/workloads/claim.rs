@@ -107,7 +107,10 @@ where
     if !may_adopt {
         // The owner's deletion may have orphaned these objects on purpose. Stop the pass with an
         // error, because the pass would otherwise create replacements for the orphans.
-        return Err(Error::Unfinished(format!("{} {owner_name} is deleted", O::kind(&()))));
+        return Err(Error::Unfinished(format!(
+            "cannot adopt orphans, because {} {owner_name} is deleted or terminating",
+            O::kind(&())
+        )));
     }
 
     for object in claim.adopt {
@@ -133,10 +136,10 @@ where
     let mut owners = object.meta().owner_references.clone().unwrap_or_default();
     owners.retain(|reference| reference.uid != owner.uid);
     owners.push(owner);
-    patch_owners(api, object, owners).await.map(|adopted| {
-        debug!(name, "adopted");
-        adopted.map(Arc::new)
-    })
+
+    let adopted = patch_owners(api, object, owners).await?;
+    debug!(name, "adopted an object that had no controller");
+    Ok(adopted.map(Arc::new))
 }
 
 /// Removes the owner reference with the UID `owner_uid` from `object`.
@@ -147,7 +150,10 @@ where
     let mut owners = object.meta().owner_references.clone().unwrap_or_default();
     owners.retain(|owner| owner.uid != owner_uid);
     patch_owners(api, object, owners).await?;
-    debug!(name = meta::name(object.meta()), "released");
+    debug!(
+        name = meta::name(object.meta()),
+        "released an object that no longer matches its owner's selector"
+    );
     Ok(())
 }
 

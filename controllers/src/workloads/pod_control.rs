@@ -152,12 +152,10 @@ impl PodControl {
         let remaining = attempts.remaining_back_off(now)?;
 
         // Tell the user why the missing pods are not created yet.
-        let message = "Back-off creating pods: the last ones failed or were deleted before they ran; see their status and Events";
-        self.for_owner(key, owner).record_owner_event(
-            Warning,
-            "ReplacementBackOff",
-            message.into(),
-        );
+        let message = "Back-off creating pods, because the last pods failed or were deleted \
+                       before they ran; see the status and Events of those pods";
+        let owned_pods = self.for_owner(key, owner);
+        owned_pods.record_owner_event(Warning, "ReplacementBackOff", message.into());
         Some(remaining)
     }
 
@@ -250,7 +248,9 @@ impl OwnedPods<'_> {
             // another owner has a pod with this name.
             Err(err) if is_already_exists(&err) => {
                 let name = meta::name(&pod.metadata);
-                Err(Error::Unfinished(format!("there is a pod {name} already")))
+                Err(Error::Unfinished(format!(
+                    "cannot create pod {name}, because a pod with this name already exists"
+                )))
             }
             Err(err) => {
                 // A pod with `generateName` has no name yet, so report the prefix of its name.

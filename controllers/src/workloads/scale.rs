@@ -18,7 +18,7 @@ use crate::framework::meta;
 /// The reason why the `scale` subresource of an object cannot be read or written.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ScaleError {
-    #[error("group {:?}: {}", .0, chain(.1))]
+    #[error("cannot discover the API group {:?}: {}", .0, chain(.1))]
     Discovery(String, kube::Error),
     #[error("no matches for kind {kind:?} in group {group:?}")]
     UnknownKind { kind: String, group: String },

@@ -92,7 +92,7 @@ impl LoadBalancerController {
             return Some(LoadBalancerSettings::default());
         };
         let report = |why| {
-            let message = format!("{why}; load balancers stay as they are until this is corrected");
+            let message = format!("{why}; load balancers are not updated until this is corrected");
             self.context.record_event(COMPONENT, &*map, Warning, "InvalidSettings", message);
         };
         LoadBalancerSettings::from_config_map_data(map.data.iter().flatten()).map_err(report).ok()

@@ -37,7 +37,7 @@ pub(super) fn plan_node_addresses(
             for (service, assignment) in claims {
                 if is_local(service) && !has_endpoint(service, node_ports.node) {
                     let why =
-                        "externalTrafficPolicy: Local leaves out nodes without a ready endpoint";
+                        "externalTrafficPolicy: Local excludes nodes without a ready endpoint";
                     assignment.obstacle.get_or_insert_with(|| why.to_owned());
                     continue;
                 }
@@ -55,7 +55,8 @@ pub(super) fn plan_node_addresses(
             let why = format!("loadBalancerIP {ip} belongs to no node: configure an address pool");
             assignment.obstacle = Some(why);
         } else if metallb_annotation(service, "loadBalancerIPs").is_some() {
-            let why = "loadBalancerIPs is ignored: configure an address pool";
+            let why = "the annotation loadBalancerIPs is ignored because there is no address pool: \
+                 configure an address pool";
             assignment.obstacle.get_or_insert_with(|| why.to_owned());
         }
     }

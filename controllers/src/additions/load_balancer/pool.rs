@@ -21,15 +21,15 @@ const CONFIG_MAP: &str = "the ConfigMap kube-system/skiff-load-balancer";
 /// The reason why a Service gets no address from the pools.
 #[derive(Debug, thiserror::Error)]
 enum PoolAssignmentError {
-    #[error("loadBalancerIPs: \"{0:.100}\" is no IP address")]
+    #[error("loadBalancerIPs: \"{0:.100}\" is not an IP address")]
     InvalidAddress(String),
-    #[error("both {0} and {1} are asked for: name one per family")]
+    #[error("the Service requests both {0} and {1}: specify only one per family")]
     TwoAddressesOfOneFamily(IpAddr, IpAddr),
-    #[error("unknown pool: add addresses.{0:.100} to {CONFIG_MAP}")]
+    #[error("unknown address pool: add addresses.{0:.100} to {CONFIG_MAP}")]
     UnknownPool(String),
-    #[error("loadBalancerIP {0} is {1}: choose another or none")]
+    #[error("loadBalancerIP {0} is {1}: choose another address, or request none")]
     Unavailable(IpAddr, String),
-    #[error("the pool has no free {0} address: add some to {CONFIG_MAP}")]
+    #[error("the pool has no free {0} address: add more addresses to {CONFIG_MAP}")]
     Exhausted(&'static str),
 }
 
@@ -166,7 +166,7 @@ impl<'a> AddressRequest<'a> {
         let named = named.transpose()?;
         for &ip in &addresses {
             if !accepts(service, ip) {
-                return Err(address_unavailable(ip, "of none of the Service's ipFamilies"));
+                return Err(address_unavailable(ip, "not in any of the Service's ipFamilies"));
             }
             if !named.map_or(settings.any_pool_contains(ip), |pool| pool.contains(ip)) {
                 return Err(address_unavailable(ip, "not in the pool"));
@@ -269,12 +269,15 @@ fn sharing_conflict(new: &Service, old: &Service, ip: IpAddr) -> Option<&'static
         Some((service.metadata.namespace.clone(), selector))
     };
     if sharing_key(new).is_none() || sharing_key(new) != sharing_key(old) {
-        return Some("and sharing needs the same metallb.io/allow-shared-ip on both");
+        return Some("and sharing requires the same annotation metallb.io/allow-shared-ip on both");
     }
     if (is_local(new) || is_local(old))
         && (local_pod_selector(new).is_none() || local_pod_selector(new) != local_pod_selector(old))
     {
-        return Some("and externalTrafficPolicy: Local shares only with Local for the same pods");
+        return Some(
+            "and a Service with externalTrafficPolicy: Local can share only with another Local \
+             Service that selects the same pods",
+        );
     }
     let taken = frontends(old, ip);
     frontends(new, ip)

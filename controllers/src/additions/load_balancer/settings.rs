@@ -25,7 +25,7 @@ pub(super) enum SettingsError {
     RequireClass,
     #[error("the key {0} is not addresses, addresses.NAME or requireClass")]
     UnknownKey(String),
-    #[error("{key}: \"{entry:.100}\" is no unicast address, CIDR or FIRST-LAST")]
+    #[error("{key}: \"{entry:.100}\" is not a unicast address, a CIDR or a range FIRST-LAST")]
     Range { key: String, entry: String },
 }
 

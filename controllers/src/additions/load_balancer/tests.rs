@@ -128,7 +128,7 @@ fn annotations_choose_addresses_and_pools() {
         (at(dual, "2001:db8::7, 192.0.2.7"), "[192.0.2.7, 2001:db8::7]"),
         (at(service_with_address("192.0.2.3"), "192.0.2.70"), "[192.0.2.70]"),
         (at(service_with_address("192.0.2.4"), "192.0.2.99"), "[192.0.2.4]"),
-        (at(load_balancer_service(json!({})), "x"), "is no IP address"),
+        (at(load_balancer_service(json!({})), "x"), "is not an IP address"),
         (
             at(load_balancer_service(json!({"loadBalancerIP": "192.0.2.8"})), "192.0.2.9"),
             "one per family",

@@ -212,7 +212,7 @@ fn strip_and_erase_type<K: Resource + Send + Sync + 'static>(
 /// Converts an object from the untyped cache back to its Rust type. Panics if the type is not `K`.
 fn downcast_object<K: Any + Send + Sync>(object: AnyObject) -> Arc<K> {
     let object: Arc<dyn Any + Send + Sync> = object;
-    object.downcast().expect("a cache holds one kind")
+    object.downcast().expect("all objects in a cache must have the same type")
 }
 
 fn downcast_objects<K: Any + Send + Sync>(objects: Vec<AnyObject>) -> Vec<Arc<K>> {

@@ -157,7 +157,11 @@ impl UntypedCache {
                     let complete_list = std::mem::take(&mut listed_objects);
                     self.replace_with_list(complete_list, &keys);
                     self.synced_tx.send_replace(true);
-                    debug!(kind, objects = keys.len(), "listed");
+                    debug!(
+                        kind,
+                        objects = keys.len(),
+                        "the cache has stored a complete list of objects"
+                    );
                 }
 
                 // Between two lists, apply each change at once.

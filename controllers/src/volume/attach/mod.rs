@@ -170,7 +170,7 @@ impl AttachDetachController {
                 deleted.doing(|| format!("detach {} from node {node}", volume.name))?;
             }
         }
-        info!(volume = %volume.name, ?step, "applied");
+        info!(volume = %volume.name, ?step, "applied an attach or detach step");
         Ok(())
     }
 
@@ -231,7 +231,9 @@ impl AttachDetachController {
         if let AttachStep::Detach(_, evidence) = step
             && !evidence.is_true_for(&volume.name, node.as_ref())
         {
-            return Err(Error::Unfinished(format!("the cache lags behind node {name}")));
+            return Err(Error::Unfinished(format!(
+                "cannot detach the volume yet because the cached node {name} is stale"
+            )));
         }
         let Some(node) = node else { return Ok(false) };
         let listed = node.status.as_ref().and_then(|status| status.volumes_attached.clone());

@@ -49,11 +49,13 @@ pub(super) fn attach_warning(
         _ if meta::is_deleting(&attachment.metadata) => describe_detach_progress(attachment),
         Some(error) => error,
         None if !is_taken_by_attacher && age >= ATTACHER_RESPONSE_TIMEOUT => format!(
-            "no external-attacher of the CSI driver {driver} answers. Start the driver's controller; \
-             a driver without one needs a CSIDriver with attachRequired: false"
+            "no external-attacher of the CSI driver {driver} responds. Start the driver's \
+             controller; a driver without a controller needs a CSIDriver with attachRequired: \
+             false"
         ),
         None if age >= SLOW_ATTACH_TIMEOUT => format!(
-            "timed out waiting for external-attacher of {driver} CSI driver. Read the log of its controller"
+            "timed out waiting for external-attacher of {driver} CSI driver. Read the log of \
+             the driver's controller"
         ),
         None => return None,
     };
@@ -101,16 +103,23 @@ fn advice_to_free_volume(volume: &CsiVolume, rival: &VolumeAttachment) -> String
         describe_detach_progress(rival)
     } else if volume.managed_attachment_on(node).is_none() || !volume.nodes.contains_key(node) {
         let name = meta::name(&rival.metadata);
-        format!("If node {node} does not use it: kubectl delete volumeattachment {name}")
+        format!(
+            "If node {node} does not use the volume, run: kubectl delete volumeattachment {name}"
+        )
     } else if volume.is_reason_true_on(DetachReason::Lost, node) {
         format!(
-            "Node {node} is not ready. If it is switched off: kubectl taint node {node} {OUT_OF_SERVICE}:NoExecute"
+            "Node {node} is not ready. If it is switched off, run: kubectl taint node {node} \
+             {OUT_OF_SERVICE}:NoExecute"
         )
     } else if volume.users_on(node).is_empty() {
-        format!("Node {node} has to unmount it first; if that lasts, check the driver there")
+        format!(
+            "Node {node} has to unmount the volume first; if that takes long, check the CSI \
+             driver on that node"
+        )
     } else {
         format!(
-            "End them, or run this pod on node {node} too; a Deployment needs the strategy Recreate"
+            "Stop those pods, or run this pod on node {node} too; a Deployment needs the \
+             strategy Recreate"
         )
     }
 }
@@ -123,9 +132,12 @@ fn describe_detach_progress(attachment: &VolumeAttachment) -> String {
         .as_ref()
         .and_then(|status| status.detach_error.as_ref()?.message.as_ref())
     {
-        Some(error) => format!("The driver {driver} cannot detach it from node {node}: {error}"),
+        Some(error) => {
+            format!("The driver {driver} cannot detach the volume from node {node}: {error}")
+        }
         None => format!(
-            "It is being detached from node {node}; if that lasts, check the attacher of {driver}"
+            "The volume is being detached from node {node}; if that takes long, check the \
+             attacher of {driver}"
         ),
     }
 }

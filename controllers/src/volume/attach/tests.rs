@@ -87,7 +87,7 @@ async fn an_exclusive_volume_has_one_node_and_the_other_pod_learns_why() {
         (["", "pod attached"], Some(Report("b")), ""),
         (["", "pod attached listed deleting"], Some(Withdraw("b")), ""),
         (["listed", "pod attached listed"], Some(Withdraw("a")), ""),
-        (["pod attached listed", "pod"], None, "used by pod(s) a. End them"),
+        (["pod attached listed", "pod"], None, "used by pod(s) a. Stop those pods"),
         (["pod attached listed used down tainted", "pod"], None, "not ready"),
         (["attached listed used", "pod"], None, "has to unmount"),
         (["attached listed", "pod"], Some(Detach("a", Released)), "exclusively"),

@@ -171,7 +171,9 @@ impl VolumePreparer {
             return Ok(Next::OnChange);
         };
         if resize_conditions.is_empty() {
-            let message = format!("Stop all pods of the claim once to finish the expansion: {why}");
+            let message = format!(
+                "Stop all of the claim's pods once, so that the expansion can finish: {why}"
+            );
             let resize_condition = json!({
                 "type": RESIZE_PENDING, "status": "True", "message": message,
                 "lastTransitionTime": meta::time(meta::now()),
@@ -204,7 +206,7 @@ impl VolumePreparer {
         let nodes = self.context.caches.nodes.all();
         let Some(node) = nodes.iter().find(|node| is_home(volume, node) && is_ready(node)) else {
             return Err(Error::Unfinished(format!(
-                "the node of volume {name} is not ready; start it"
+                "the node of volume {name} is not ready; start that node"
             )));
         };
         if is_hollow(node) {
@@ -216,7 +218,7 @@ impl VolumePreparer {
             request.body(Vec::new()).map_err(|error| Error::Invalid(error.to_string()))?;
         match self.context.client.request_text(request).await {
             Err(error) if is_not_found(&error) => Err(Error::Unfinished(format!(
-                "node {node} cannot limit or clone volumes; upgrade its agent"
+                "node {node} cannot limit the size of volumes or clone them; upgrade its agent"
             ))),
             response => {
                 response.map(Some).doing(|| format!("prepare volume {name} on node {node}"))

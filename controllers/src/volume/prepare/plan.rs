@@ -62,7 +62,8 @@ pub(in crate::volume) fn annotate_pending_work(
         Some("true") => work.extend([(SIZE_ENFORCED.to_owned(), PENDING.to_owned())]),
         Some(other) => {
             return Err(Error::Unfinished(format!(
-                "parameter {ENFORCE_SIZE} is {other:?}; use \"true\" or \"false\""
+                "the StorageClass parameter {ENFORCE_SIZE} is {other:?}; use \"true\" or \
+                 \"false\""
             )));
         }
     }
@@ -74,7 +75,8 @@ pub(in crate::volume) fn annotate_pending_work(
     }
     if home(volume).is_none() && !work.is_empty() {
         return Err(Error::Unfinished(format!(
-            "{ENFORCE_SIZE} and dataSource need a volume on a node; use a class without a server"
+            "{ENFORCE_SIZE} and dataSource need a volume on a node; use a StorageClass without \
+             the parameter server"
         )));
     }
     volume.metadata.annotations.get_or_insert_default().extend(work);
@@ -88,8 +90,9 @@ pub(in crate::volume) fn unknown_parameters_warning(class: &StorageClass) -> Opt
     let unknown: Vec<&String> = keys.filter(|key| key.as_str() != ENFORCE_SIZE).collect();
     (!unknown.is_empty()).then(|| {
         format!(
-            "StorageClass {:?} has the unknown parameters {unknown:?}; the only one is \
-             {ENFORCE_SIZE}. If you meant that, create class and claim again",
+            "StorageClass {:?} has the unknown parameters {unknown:?}; the only supported \
+             parameter is {ENFORCE_SIZE}. If you meant that parameter, create the class and the \
+             claim again",
             meta::name(&class.metadata)
         )
     })
@@ -98,13 +101,13 @@ pub(in crate::volume) fn unknown_parameters_warning(class: &StorageClass) -> Opt
 /// The reason why a claim cannot be cloned.
 #[derive(Debug, thiserror::Error)]
 enum CloneSourceError {
-    #[error("it is missing or not bound; create it, and start a pod that uses it")]
+    #[error("the source claim is missing or not bound; create it, and start a pod that uses it")]
     Unbound,
-    #[error("it is being deleted; name another source")]
+    #[error("the source claim is being deleted; choose another source")]
     Deleting,
-    #[error("Skiff did not provision its volume on a node; copy the files with a pod")]
+    #[error("Skiff did not provision the source's volume on a node; copy the files with a pod")]
     Foreign,
-    #[error("it is larger than this claim; request at least {0}")]
+    #[error("the source is larger than this claim; request at least {0}")]
     Larger(Quantity),
 }
 

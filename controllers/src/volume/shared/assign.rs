@@ -293,7 +293,7 @@ impl SharedVolumeController {
                 self.warn_pods(name, &usage.0, before.as_ref(), &response);
             }
             if let Err(why) = &response {
-                warn!(node = name, why, "shared volumes not assigned");
+                warn!(node = name, why, "cannot assign shared volumes to the node");
             }
         }
         let is_done = response.is_ok_and(|response| {
@@ -357,8 +357,9 @@ impl SharedVolumeController {
             (Err(why), ..) => (reasons::FAILED_MOUNT, format!("shared volume {name}: {why}")),
             (_, Some(Access::Directory(_)), Some(Access::Nfs(..) | Access::Refused(_))) => {
                 let message = format!(
-                    "this pod has volume {name} as a directory and newer pods get it over NFS, \
-                     so flock() does not lock between them; create the pod again if it needs that"
+                    "this pod mounts volume {name} as a directory, but newer pods mount it over \
+                     NFS, so flock() does not lock between them; if the pod needs such locks, \
+                     create the pod again"
                 );
                 ("LocksNotShared", message)
             }

@@ -54,15 +54,15 @@ pub(super) fn convert_to_shared(volume: &mut PersistentVolume, class: &StorageCl
 pub(super) enum AgentError {
     #[error("cannot annotate node {}: {}", .0, chain(.1))]
     Annotation(String, kube::Error),
-    #[error("the agent of node {0} knows no shared volumes; upgrade it")]
+    #[error("the agent of node {0} does not support shared volumes; upgrade it")]
     TooOld(String),
     #[error("node {}: {}", .0, chain(.1))]
     Request(String, kube::Error),
-    #[error("node {0} does not answer; run `skiff check` there")]
+    #[error("node {0} does not respond; run `skiff check` on that node")]
     Silent(String),
     #[error(transparent)]
     Uri(http::Error),
-    #[error("node {0}: {1}")]
+    #[error("cannot parse the response of node {0}: {1}")]
     Report(String, serde_json::Error),
 }
 

@@ -32,17 +32,18 @@ pub(in crate::volume) fn server_and_path_of_class(
     match (parameters.get("server"), parameters.get("path")) {
         (None, None) if parameters.keys().all(|key| key == "enforceSize") => Ok(None),
         (Some(server), _) if !is_host(server) => {
-            Err("the parameter server must be a host name or an address; create the class again")
+            Err("the parameter server must be a host name or an address; create the \
+                 StorageClass again")
         }
         (_, Some(path)) if !path.starts_with('/') || path.split('/').any(|part| part == "..") => {
-            Err("the parameter path must be absolute and without `..`; create the class again")
+            Err("the parameter path must be absolute and must not contain `..`; create the \
+                 StorageClass again")
         }
         (Some(server), Some(path)) if parameters.len() == 2 => {
             Ok(Some((server.as_str(), path.as_str())))
         }
-        _ => Err(
-            "the parameters must be either server and path, or enforceSize; create the class again",
-        ),
+        _ => Err("the parameters must be either server and path, or enforceSize; create the \
+             StorageClass again"),
     }
 }
 

@@ -43,7 +43,7 @@ pub(super) enum FetchError {
     Request(&'static str, kube::Error),
     #[error("unable to fetch metrics from {0} metrics API: {1}")]
     Uri(&'static str, http::Error),
-    #[error("unable to fetch metrics from {0} metrics API: no answer in time")]
+    #[error("unable to fetch metrics from {0} metrics API: the API did not respond in time")]
     Timeout(&'static str),
     #[error("no metrics returned from {0} metrics API")]
     Empty(&'static str),

@@ -394,6 +394,6 @@ mod tests {
         });
         let result =
             fetch_metric_items(&Client::new(service, "default"), "external", "/", &[]).await;
-        assert!(result.unwrap_err().to_string().ends_with("no answer in time"));
+        assert!(result.unwrap_err().to_string().ends_with("the API did not respond in time"));
     }
 }

@@ -172,13 +172,16 @@ pub(crate) fn template_hash(
     template: &PodTemplateSpec,
     collision_count: Option<i32>,
 ) -> Result<String, Error> {
-    let to_error = |err: serde_json::Error| Error::Invalid(format!("pod template: {err}"));
+    let to_error = |err: serde_json::Error| {
+        Error::Invalid(format!("cannot compute the hash of the pod template: {err}"))
+    };
 
     // Convert the template to its canonical form, so that equal templates get the same hash.
     let mut value = skiff_codec::encode(template).map_err(to_error)?;
     if let Some(shape) = Struct::named("core.v1.PodTemplateSpec") {
-        canonicalize(&mut value, shape)
-            .map_err(|err| Error::Invalid(format!("pod template: {err}")))?;
+        canonicalize(&mut value, shape).map_err(|err| {
+            Error::Invalid(format!("cannot compute the hash of the pod template: {err}"))
+        })?;
     }
 
     // Convert the value back to the Rust type, because the type determines the order of the fields

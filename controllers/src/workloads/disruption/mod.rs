@@ -172,7 +172,8 @@ fn plan_budget_event(
     }
     let unmanaged = covered.iter().find(|pod| meta::controller_of(&pod.metadata).is_none())?;
     let message = format!(
-        "Pod {} has no controller, so the expected pods leave it out; set minAvailable to a number",
+        "Pod {} has no controller, so it is not counted in the budget's expected pods; set \
+         minAvailable to a whole number",
         meta::name(&unmanaged.metadata)
     );
     depends_on_replicas(budget).then(|| Notice::new(Warning, "UnmanagedPods", message))

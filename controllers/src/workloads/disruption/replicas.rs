@@ -100,11 +100,12 @@ async fn fetch_replicas_from_scale(
         Ok(scale) if scale.metadata.uid == Some(uid) => {
             return Ok(scale.spec.and_then(|spec| spec.replicas).unwrap_or(0));
         }
-        Ok(_) => "another object has its name".to_owned(),
+        Ok(_) => "the owner was replaced by another object with the same name".to_owned(),
         Err(error) => error.to_string(),
     };
     Err(Error::Unfinished(format!(
-        "cannot read the scale of {} {}: {cause}; a whole number in minAvailable needs none",
+        "cannot read the scale of {} {}: {cause}; if you set minAvailable to a whole number, \
+         the budget does not need the scale",
         owner.kind, owner.name
     )))
 }

@@ -62,7 +62,9 @@ impl Controller for StaleDisruptions {
         let api = self.context.api_in::<Pod>(&key.namespace);
         let patched =
             api.patch_status(&key.name, &PatchParams::default(), &Patch::Strategic(&patch)).await;
-        patched.map(|_| Next::OnChange).doing(|| format!("reset the disruption of pod {key}"))
+        patched
+            .map(|_| Next::OnChange)
+            .doing(|| format!("reset the condition DisruptionTarget of pod {key}"))
     }
 }
 

@@ -329,7 +329,11 @@ impl Jobs {
             && !meta::is_deleting(&job.metadata)
         {
             if !cronjob::is_run_recorded(&caches.cron_jobs, &job) {
-                return Err(Error::Unfinished("its CronJob has not recorded the run yet".into()));
+                return Err(Error::Unfinished(
+                    "cannot delete the expired Job, because its CronJob has not recorded the \
+                     run yet"
+                        .into(),
+                ));
             }
             self.delete_expired_job(key, &job).await?;
             return Ok(Next::OnChange);

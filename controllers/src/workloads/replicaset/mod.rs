@@ -389,7 +389,7 @@ mod tests {
                 PodPlan::Create(1),
             ),
             (
-                "the pending one goes first",
+                "the pending pod is deleted first",
                 1,
                 vec![live("a"), Arc::new(testing::pod("b"))],
                 PodPlan::Delete(vec![Arc::new(testing::pod("b"))]),
@@ -439,7 +439,7 @@ mod tests {
         assert_eq!(counts, expected);
         assert_eq!(recheck_after, Some(Duration::from_secs(7)));
         let reported = set.with_status(&counts);
-        assert_eq!(reported.status(), counts, "what is written reads back");
+        assert_eq!(reported.status(), counts, "the written status can be read back unchanged");
         assert_eq!(
             plan_status(&reported, &observed, None, at(100)).status,
             reported.status(),

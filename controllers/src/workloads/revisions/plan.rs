@@ -42,7 +42,7 @@ pub(super) fn plan_revision_change<O: RevisionedWorkload>(
     observed: &[Arc<ControllerRevision>],
 ) -> Result<RevisionChange, Error> {
     let Some(template) = owner.template() else {
-        return Err(Error::Invalid(format!("the {} has no template", O::kind(&()))));
+        return Err(Error::Invalid(format!("the {} has no pod template", O::kind(&()))));
     };
     let patch = template_patch(template)?;
     let newest_number = observed.iter().map(|revision| revision.revision).max().unwrap_or(0);
@@ -120,7 +120,7 @@ fn decode_template_from_patch(patch: &Value) -> Option<PodTemplateSpec> {
 /// the pod template.
 fn template_patch(template: &PodTemplateSpec) -> Result<Value, Error> {
     let mut template = serde_json::to_value(template)
-        .map_err(|err| Error::Invalid(format!("pod template: {err}")))?;
+        .map_err(|err| Error::Invalid(format!("cannot convert the pod template to JSON: {err}")))?;
     template.put(&["$patch"], json!("replace"));
     Ok(json!({ "spec": { "template": template } }))
 }

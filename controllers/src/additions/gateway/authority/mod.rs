@@ -132,7 +132,10 @@ impl IngressCaController {
         let has_certificate =
             |host: &str| desired.data.iter().any(|entries| entries.contains_key(&entry_of(host)));
         if let Some(host) = hosts.iter().find(|host| !has_certificate(host.as_str())) {
-            let message = format!("no room for hosts such as {host}; give them their own Secrets");
+            let message = format!(
+                "the ingress CA has no room for more certificates, so hosts such as {host} get \
+                 none; give these hosts their own TLS Secrets"
+            );
             self.record_warning(ca, "TooManyHosts", message);
         }
         if observed.is_none_or(|observed| observed.data != desired.data) {
@@ -169,8 +172,10 @@ impl Controller for IngressCaController {
             return Ok(Next::OnChange);
         };
         let signer = Signer::from_secret(&secret, skiff_clock::now()).map_err(|why| {
-            let message =
-                format!("secret {NAMESPACE}/{NAME}: {why}; mend it, or delete it for a new CA");
+            let message = format!(
+                "secret {NAMESPACE}/{NAME}: {why}; correct the Secret, or delete it to get \
+                 a new CA"
+            );
             self.record_warning(&secret, "InvalidCA", message.clone());
             Error::Invalid(message)
         })?;
@@ -190,5 +195,5 @@ impl Controller for IngressCaController {
 }
 
 fn signing_error(error: rcgen::Error) -> Error {
-    Error::Invalid(format!("the ingress CA cannot sign: {error}"))
+    Error::Invalid(format!("the ingress CA cannot sign a certificate: {error}"))
 }

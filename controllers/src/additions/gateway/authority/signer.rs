@@ -71,7 +71,9 @@ pub(super) enum InvalidCa {
     NotPem,
     #[error("tls.crt or ca.crt contains a private key")]
     PublishesKey,
-    #[error("tls.key is not a key in PKCS #8 format, as `openssl pkey` writes")]
+    #[error(
+        "tls.key is not a key in PKCS #8 format, which is the format that `openssl pkey` writes"
+    )]
     NotPkcs8,
     #[error("tls.crt is not the certificate of a CA")]
     NotCa,

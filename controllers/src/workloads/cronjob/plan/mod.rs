@@ -160,7 +160,9 @@ impl CronJobPlan {
         let since = last_run_or_creation.max(schedule_changed_at).unwrap_or(now);
         let times = Times { schedule: &schedule, zone: &zone, since };
         let next_run = times.after(now).next().ok_or_else(|| {
-            let message = format!("invalid schedule: {text} : it has no time in the next years");
+            let message = format!(
+                "invalid schedule: {text} : the schedule matches no time in the next years"
+            );
             Notice::new(Warning, reasons::INVALID_SCHEDULE, message)
         })?;
         self.next_run_in = Some(skiff_clock::elapsed(now, next_run));

@@ -34,7 +34,7 @@ fn rolling_steps() {
             RolloutStep::Wait,
         ),
         (
-            "an old pod goes when the new one serves",
+            "an old pod is removed when the new pod is available",
             vec![replica_set("web:1", 3, 3), replica_set("web:2", 1, 1)],
             resize_step(replica_set("web:1", 3, 3), 2),
         ),
@@ -44,7 +44,7 @@ fn rolling_steps() {
             resize_step(replica_set("web:2", 1, 1), 2),
         ),
         (
-            "broken old pods go first",
+            "broken old pods are removed first",
             vec![
                 replica_set("web:0", 1, 0),
                 replica_set("web:1", 2, 2),
@@ -106,14 +106,24 @@ fn recreate_steps() {
             resize_step(larger, 0),
         ),
         (
-            "old pods go first",
+            "old pods are removed first",
             vec![replica_set("web:1", 2, 2)],
             true,
             resize_step(replica_set("web:1", 2, 2), 0),
         ),
-        ("waits for their end", vec![replica_set("web:1", 0, 0)], true, RolloutStep::Wait),
+        (
+            "waits until the old pods have stopped",
+            vec![replica_set("web:1", 0, 0)],
+            true,
+            RolloutStep::Wait,
+        ),
         ("settled", vec![replica_set("web:2", 2, 2)], false, RolloutStep::Wait),
-        ("then all at once", vec![replica_set("web:1", 0, 0)], false, RolloutStep::Create(2)),
+        (
+            "then all new pods are created at once",
+            vec![replica_set("web:1", 0, 0)],
+            false,
+            RolloutStep::Create(2),
+        ),
         (
             "an undo",
             vec![replica_set("web:1", 0, 0), replica_set("web:2", 0, 0)],
