@@ -21,36 +21,38 @@ pub struct Terms {
 
 impl Terms {
     /// Compiles the terms of a pod in `namespace`; `None` if it has none.
-    pub(crate) fn of(spec: &PodSpec, namespace: &str) -> Option<Self> {
+    pub(crate) fn from_pod_spec(spec: &PodSpec, namespace: &str) -> Option<Self> {
         let affinity = spec.affinity.as_ref()?;
-        let near = affinity.pod_affinity.as_ref();
-        let apart = affinity.pod_anti_affinity.as_ref();
-        if near.is_none() && apart.is_none() {
+        if affinity.pod_affinity.is_none() && affinity.pod_anti_affinity.is_none() {
             return None;
         }
-        let all = |terms: Option<&Vec<PodAffinityTerm>>| {
-            terms.into_iter().flatten().map(|term| Term::of(term, namespace)).collect()
-        };
-        let liked = near
-            .and_then(|near| near.preferred_during_scheduling_ignored_during_execution.as_ref());
-        let disliked = apart
-            .and_then(|apart| apart.preferred_during_scheduling_ignored_during_execution.as_ref());
-        let weighted = (liked.into_iter().flatten().map(|term| (term, 1)))
-            .chain(disliked.into_iter().flatten().map(|term| (term, -1)));
-        Some(Self {
-            near: all(near.and_then(|near| {
-                near.required_during_scheduling_ignored_during_execution.as_ref()
-            })),
-            apart: all(apart.and_then(|apart| {
-                apart.required_during_scheduling_ignored_during_execution.as_ref()
-            })),
-            preferred: weighted
-                .map(|(term, sign)| {
-                    let weight = sign * i64::from(term.weight);
-                    (Term::of(&term.pod_affinity_term, namespace), weight)
-                })
-                .collect(),
-        })
+
+        let compile_term = |term: &PodAffinityTerm| Term::from_api_term(term, namespace);
+        let mut terms = Self::default();
+
+        if let Some(rules) = &affinity.pod_affinity {
+            let required = &rules.required_during_scheduling_ignored_during_execution;
+            terms.near = required.iter().flatten().map(compile_term).collect();
+
+            let preferred = &rules.preferred_during_scheduling_ignored_during_execution;
+            for preference in preferred.iter().flatten() {
+                let weight = i64::from(preference.weight);
+                terms.preferred.push((compile_term(&preference.pod_affinity_term), weight));
+            }
+        }
+
+        if let Some(rules) = &affinity.pod_anti_affinity {
+            let required = &rules.required_during_scheduling_ignored_during_execution;
+            terms.apart = required.iter().flatten().map(compile_term).collect();
+
+            let preferred = &rules.preferred_during_scheduling_ignored_during_execution;
+            for preference in preferred.iter().flatten() {
+                let weight = -i64::from(preference.weight);
+                terms.preferred.push((compile_term(&preference.pod_affinity_term), weight));
+            }
+        }
+
+        Some(terms)
     }
 }
 
@@ -60,55 +62,67 @@ pub struct Term {
     /// Label of nodes whose values are the domains.
     pub topology_key: String,
     /// Namespace of the pod that has the term.
-    home: String,
+    own_namespace: String,
     namespaces: Vec<String>,
     /// Outer `None`: not set; inner `None`: invalid.
     namespace_selector: Option<Option<LabelSelector>>,
-    selector: Option<LabelSelector>,
+    pod_selector: Option<LabelSelector>,
 }
 
 impl Term {
-    fn of(term: &PodAffinityTerm, home: &str) -> Self {
+    /// Compiles a term of a pod that belongs to `own_namespace`.
+    fn from_api_term(term: &PodAffinityTerm, own_namespace: &str) -> Self {
+        let namespace_selector = term.namespace_selector.as_ref();
         Self {
             topology_key: term.topology_key.clone(),
-            home: home.to_owned(),
+            own_namespace: own_namespace.to_owned(),
             namespaces: term.namespaces.clone().unwrap_or_default(),
-            namespace_selector: term
-                .namespace_selector
-                .as_ref()
-                .map(|selector| compile(Some(selector))),
-            selector: compile(term.label_selector.as_ref()),
+            namespace_selector: namespace_selector.map(|selector| compile_selector(Some(selector))),
+            pod_selector: compile_selector(term.label_selector.as_ref()),
         }
     }
 
     /// Whether the term selects a pod with this namespace and these labels. Without
     /// namespaces and namespace selector it applies to its own namespace; with an empty
     /// namespace selector, to all.
-    pub(crate) fn selects<'a>(
+    pub(crate) fn selects_pod<'a>(
         &self,
         namespace: &String,
         labels: &BTreeMap<String, String>,
         namespace_labels: impl FnOnce() -> Option<&'a BTreeMap<String, String>>,
     ) -> bool {
-        let matches = |selector: &Option<LabelSelector>, labels| {
-            selector.as_ref().is_some_and(|selector| selector.matches_labels(Some(labels)))
-        };
-        let in_scope = match &self.namespace_selector {
-            None if self.namespaces.is_empty() => *namespace == self.home,
-            None => self.namespaces.contains(namespace),
-            Some(selector) => {
-                self.namespaces.contains(namespace)
-                    || selector.as_ref().is_some_and(|selector| selector.is_empty())
-                    || namespace_labels().is_some_and(|labels| matches(selector, labels))
+        if !self.applies_to_namespace(namespace, namespace_labels) {
+            return false;
+        }
+        self.pod_selector.as_ref().is_some_and(|selector| selector.matches_labels(Some(labels)))
+    }
+
+    /// Returns `true` if the term looks for pods in `namespace`.
+    fn applies_to_namespace<'a>(
+        &self,
+        namespace: &String,
+        namespace_labels: impl FnOnce() -> Option<&'a BTreeMap<String, String>>,
+    ) -> bool {
+        if self.namespaces.contains(namespace) {
+            return true;
+        }
+        match &self.namespace_selector {
+            // A term that specifies no namespaces at all applies to the namespace of its own pod.
+            None => self.namespaces.is_empty() && *namespace == self.own_namespace,
+            // An invalid selector matches no namespace.
+            Some(None) => false,
+            // An empty selector matches all namespaces.
+            Some(Some(selector)) if selector.is_empty() => true,
+            Some(Some(selector)) => {
+                namespace_labels().is_some_and(|labels| selector.matches_labels(Some(labels)))
             }
-        };
-        in_scope && matches(&self.selector, labels)
+        }
     }
 }
 
 /// Compiles a selector. `None`, which matches nothing, if there is none or it
 /// is invalid (the API server refuses invalid ones).
-pub(crate) fn compile(selector: Option<&meta::LabelSelector>) -> Option<LabelSelector> {
+pub(crate) fn compile_selector(selector: Option<&meta::LabelSelector>) -> Option<LabelSelector> {
     LabelSelector::from_object(selector?).ok()
 }
 
@@ -120,59 +134,70 @@ mod tests {
 
     use super::Term;
     use crate::place::place;
-    use crate::testing::{cluster, labelled, pod, typed};
+    use crate::testing::{cluster, from_json, pod, pod_with_labels};
 
     /// A spec with a required term of this kind, for the pods of `app` on the same node.
-    fn requiring(kind: &str, app: &str) -> Value {
+    fn spec_with_required_term(kind: &str, app: &str) -> Value {
         json!({"affinity": {kind: {"requiredDuringSchedulingIgnoredDuringExecution": [
             {"labelSelector": {"matchLabels": {"app": app}}, "topologyKey": "kubernetes.io/hostname"}]}}})
     }
 
     #[test]
     fn the_first_of_a_group_may_go_anywhere() {
-        let own = requiring("podAffinity", "web");
+        let spec = spec_with_required_term("podAffinity", "web");
         assert_eq!(
-            place(&pod("p", own.clone()), &cluster(&[("a", json!({}))], vec![])),
+            place(&pod("p", spec.clone()), &cluster(&[("a", json!({}))], vec![])),
             Ok("a".into())
         );
-        let second =
-            cluster(&[("a", json!({})), ("b", json!({}))], vec![(pod("first", own.clone()), "b")]);
-        assert_eq!(place(&pod("p", own), &second), Ok("b".into()));
+        let cluster_with_first_pod =
+            cluster(&[("a", json!({})), ("b", json!({}))], vec![(pod("first", spec.clone()), "b")]);
+        assert_eq!(place(&pod("p", spec), &cluster_with_first_pod), Ok("b".into()));
     }
 
     #[test]
-    fn anti_affinity_lets_other_pods_be() {
-        let guard = pod("guard", requiring("podAntiAffinity", "db"));
-        let one = cluster(&[("a", json!({}))], vec![(guard, "a")]);
-        assert_eq!(place(&pod("p", requiring("podAntiAffinity", "db")), &one), Ok("a".into()));
+    fn anti_affinity_ignores_pods_that_it_does_not_select() {
+        let existing_pod = pod("guard", spec_with_required_term("podAntiAffinity", "db"));
+        let single_node_cluster = cluster(&[("a", json!({}))], vec![(existing_pod, "a")]);
+        assert_eq!(
+            place(
+                &pod("p", spec_with_required_term("podAntiAffinity", "db")),
+                &single_node_cluster
+            ),
+            Ok("a".into())
+        );
     }
 
     #[test]
     fn a_nominee_repels_pods_but_attracts_none() {
-        let mut one = cluster(&[("a", json!({}))], vec![]);
-        one.nominate(Arc::new(labelled("db", json!({"app": "db"}), json!({}))), "a");
+        let mut single_node_cluster = cluster(&[("a", json!({}))], vec![]);
+        single_node_cluster
+            .nominate(Arc::new(pod_with_labels("db", json!({"app": "db"}), json!({}))), "a");
         for kind in ["podAffinity", "podAntiAffinity"] {
-            assert!(place(&pod("p", requiring(kind, "db")), &one).is_err(), "{kind}");
+            assert!(
+                place(&pod("p", spec_with_required_term(kind, "db")), &single_node_cluster)
+                    .is_err(),
+                "{kind}"
+            );
         }
     }
 
     #[test]
     fn a_term_selects_pods_of_its_namespaces() {
-        let of_b = json!({"matchLabels": {"name": "b"}});
+        let selector_for_b = json!({"matchLabels": {"name": "b"}});
         for (namespaces, selector, expected) in [
             (json!(null), json!(null), [true, false, false]),
             (json!(["a"]), json!(null), [false, true, false]),
             (json!(null), json!({}), [true, true, true]),
-            (json!(["a"]), of_b, [false, true, true]),
+            (json!(["a"]), selector_for_b, [false, true, true]),
         ] {
-            let written = json!({"topologyKey": "k", "labelSelector": {}, "namespaces": namespaces,
+            let term_json = json!({"topologyKey": "k", "labelSelector": {}, "namespaces": namespaces,
                 "namespaceSelector": selector});
-            let term = Term::of(&typed(written.clone()), "home");
+            let term = Term::from_api_term(&from_json(term_json.clone()), "home");
             let selected = ["home", "a", "b"].map(|name| {
-                let labels = typed(json!({"name": name}));
-                term.selects(&name.to_owned(), &labels, || Some(&labels))
+                let labels = from_json(json!({"name": name}));
+                term.selects_pod(&name.to_owned(), &labels, || Some(&labels))
             });
-            assert_eq!(selected, expected, "{written}");
+            assert_eq!(selected, expected, "{term_json}");
         }
     }
 }

@@ -24,32 +24,35 @@ use tracing::warn;
 
 use crate::SCHEDULER_NAME;
 use crate::pod_info::{DISRUPTION_TARGET, PREEMPTED, PodInfo};
-use crate::queue::Report;
+use crate::queue::ReportKind;
 use crate::volumes::Choice;
 
 /// Condition that shows whether a pod has a node.
 const POD_SCHEDULED: &str = "PodScheduled";
 
 /// First pause before a write with an unknown outcome is repeated. It doubles each time.
-const FIRST_PAUSE: Duration = Duration::from_millis(10);
+const FIRST_RETRY_DELAY: Duration = Duration::from_millis(10);
 /// Number of such repetitions, 20 seconds together. By then the watch has shown the outcome.
-const REPETITIONS: u32 = 11;
+const MAX_RETRIES: u32 = 11;
 
 /// Report that no node fits a pod.
-pub(crate) struct Refused {
+pub(crate) struct RefusalReport {
     pub(crate) message: String,
     /// `None` if this message was reported before.
-    pub(crate) report: Option<Report>,
-    pub(crate) nomination: Nomination,
+    pub(crate) kind: Option<ReportKind>,
+    pub(crate) nomination: NominationChange,
 }
 
-impl Refused {
+impl RefusalReport {
     /// Adds what an `earlier` report, which will not be written, would have changed.
-    pub(crate) fn absorb(&mut self, earlier: Self) {
-        if self.report.is_none() || earlier.report == Some(Report::First) {
-            self.report = earlier.report;
+    pub(crate) fn merge_earlier(&mut self, earlier: Self) {
+        // The earlier report may be the only one with a new message. If it was the pod's first
+        // report, the merged report must set the condition's transition time in its place.
+        if self.kind.is_none() || earlier.kind == Some(ReportKind::First) {
+            self.kind = earlier.kind;
         }
-        if self.nomination == Nomination::Keep {
+
+        if self.nomination == NominationChange::Keep {
             self.nomination = earlier.nomination;
         }
     }
@@ -57,7 +60,7 @@ impl Refused {
 
 /// Change of `status.nominatedNodeName`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Nomination {
+pub(crate) enum NominationChange {
     Keep,
     /// Room is being made on this node.
     Set(String),
@@ -86,22 +89,30 @@ impl Binder {
         });
         let api: Api<Pod> = Api::namespaced(self.client.clone(), &pod.namespace);
         let params = PostParams::default();
-        let _: serde_json::Value =
-            retry_unknown(|| api.create_subresource("binding", &pod.name, &params, &binding))
-                .await?;
-        let note = format!("Successfully assigned {}/{} to {node}", pod.namespace, pod.name);
-        self.record(Severity::Normal, "Scheduled", "Binding", pod, None, note);
+        let create_binding = || api.create_subresource("binding", &pod.name, &params, &binding);
+        let _: serde_json::Value = retry_while_outcome_unknown(create_binding).await?;
+
+        let message = format!("Successfully assigned {}/{} to {node}", pod.namespace, pod.name);
+        self.record_event(Severity::Normal, "Scheduled", "Binding", pod, None, message);
         Ok(())
     }
 
     /// Whether a binding failed because the pod is gone or has a node. A webhook may refuse
     /// with the same codes, so the pod itself has to confirm it.
     pub(crate) async fn is_bound_or_gone(&self, pod: &PodInfo, error: &kube::Error) -> bool {
+        if !is_not_found_or_conflict(error) {
+            return false;
+        }
+
+        // An admission webhook may reject a binding with the same status codes, so read the pod
+        // to confirm the cause.
         let api: Api<Pod> = Api::namespaced(self.client.clone(), &pod.namespace);
-        let waits = |live: PodInfo| live.uid == pod.uid && live.node.is_none() && !live.terminating;
-        matches!(error, kube::Error::Api(status) if matches!(status.code, 404 | 409))
-            && (retry_unknown(|| api.get_opt(&pod.name)).await)
-                .is_ok_and(|live| !live.as_ref().and_then(PodInfo::of).is_some_and(waits))
+        let response = retry_while_outcome_unknown(|| api.get_opt(&pod.name)).await;
+        let Ok(observed) = response else { return false };
+        let Some(observed) = observed.as_ref().and_then(PodInfo::of) else { return true };
+
+        let was_replaced = observed.uid != pod.uid;
+        was_replaced || observed.node.is_some() || observed.terminating
     }
 
     /// Writes the volumes or nodes chosen for the pod's claims. If a claim or
@@ -110,48 +121,70 @@ impl Binder {
     pub(crate) async fn bind_volumes(&self, choices: &[Choice]) -> Result<(), kube::Error> {
         for choice in choices {
             match choice {
-                Choice::Take(claim, volume) => {
-                    let mut patch = json!({
-                        "metadata": {"resourceVersion": volume.metadata.resource_version},
-                        "spec": {"claimRef": claim.object_ref(&())},
-                    });
-                    // The mark lets the controller undo a reservation, which a user's must survive.
-                    if !is_bound_to(volume, claim) {
-                        patch.put(&["metadata", "annotations", BOUND_BY_CONTROLLER], "yes");
-                    }
-                    let name = volume.metadata.name.as_deref().unwrap_or_default();
-                    let api: Api<PersistentVolume> = Api::all(self.client.clone());
-                    api.patch(name, &PatchParams::default(), &Patch::Merge(patch)).await?;
-                }
-                Choice::Provision(claim, node) => {
-                    let patch = json!({"metadata": {
-                        "resourceVersion": claim.metadata.resource_version,
-                        "annotations": {SELECTED_NODE: node},
-                    }});
-                    let (namespace, name) = choice.claim();
-                    let api: Api<PersistentVolumeClaim> =
-                        Api::namespaced(self.client.clone(), &namespace);
-                    api.patch(&name, &PatchParams::default(), &Patch::Merge(patch)).await?;
-                }
+                Choice::Take(claim, volume) => self.reserve_volume(claim, volume).await?,
+                Choice::Provision(claim, node) => self.select_node_for_claim(claim, node).await?,
             }
         }
         Ok(())
     }
 
-    /// Reports on the pod and in an event why it has no node. Returns false if that failed.
-    pub(crate) async fn refuse(&self, pod: &PodInfo, refused: Refused) -> bool {
-        let is_done = self.patch_status(pod, refusal(pod, &refused, jiff::Timestamp::now())).await;
-        if refused.report.is_some() {
-            self.record_failure(pod, refused.message);
+    /// Reserves an existing `volume` for `claim`, by setting the volume's `claimRef`.
+    async fn reserve_volume(
+        &self,
+        claim: &PersistentVolumeClaim,
+        volume: &PersistentVolume,
+    ) -> Result<(), kube::Error> {
+        let mut patch = json!({
+            "metadata": {"resourceVersion": volume.metadata.resource_version},
+            "spec": {"claimRef": claim.object_ref(&())},
+        });
+        // This annotation allows the volume controller to undo the reservation. A reservation
+        // that a user has made must never be undone, so it does not get the annotation.
+        if !is_bound_to(volume, claim) {
+            patch.put(&["metadata", "annotations", BOUND_BY_CONTROLLER], "yes");
         }
-        is_done
+
+        let name = volume.metadata.name.as_deref().unwrap_or_default();
+        let api: Api<PersistentVolume> = Api::all(self.client.clone());
+        api.patch(name, &PatchParams::default(), &Patch::Merge(patch)).await?;
+        Ok(())
     }
 
-    pub(crate) fn record_failure(&self, pod: &PodInfo, note: String) {
-        self.record(Severity::Warning, "FailedScheduling", "Scheduling", pod, None, note);
+    /// Annotates `claim` with the `node` for which the provisioner must create a new volume.
+    async fn select_node_for_claim(
+        &self,
+        claim: &PersistentVolumeClaim,
+        node: &str,
+    ) -> Result<(), kube::Error> {
+        let patch = json!({"metadata": {
+            "resourceVersion": claim.metadata.resource_version,
+            "annotations": {SELECTED_NODE: node},
+        }});
+
+        let namespace = claim.metadata.namespace.as_deref().unwrap_or_default();
+        let name = claim.metadata.name.as_deref().unwrap_or_default();
+        let api: Api<PersistentVolumeClaim> = Api::namespaced(self.client.clone(), namespace);
+        api.patch(name, &PatchParams::default(), &Patch::Merge(patch)).await?;
+        Ok(())
     }
 
-    fn record(
+    /// Reports on the pod and in an event why it has no node. Returns false if that failed.
+    pub(crate) async fn write_refusal(&self, pod: &PodInfo, report: RefusalReport) -> bool {
+        let patch = refusal_status_patch(pod, &report, jiff::Timestamp::now());
+        let succeeded = self.patch_pod_status(pod, patch).await;
+
+        // Only a new message gets an Event.
+        if report.kind.is_some() {
+            self.record_failed_scheduling(pod, report.message);
+        }
+        succeeded
+    }
+
+    pub(crate) fn record_failed_scheduling(&self, pod: &PodInfo, message: String) {
+        self.record_event(Severity::Warning, "FailedScheduling", "Scheduling", pod, None, message);
+    }
+
+    fn record_event(
         &self,
         severity: Severity,
         reason: &'static str,
@@ -160,26 +193,23 @@ impl Binder {
         related: Option<&PodInfo>,
         message: String,
     ) {
-        let reference = |pod: &PodInfo| ObjectReference {
-            api_version: Some("v1".into()),
-            kind: Some("Pod".into()),
-            namespace: Some(pod.namespace.clone()),
-            name: Some(pod.name.clone()),
-            uid: Some(pod.uid.clone()),
-            ..ObjectReference::default()
-        };
-        let component = SCHEDULER_NAME;
-        let regarding = reference(pod);
-        let reason = reason.into();
-        let action = Some((action, related.map(reference).map(Box::new)));
-        self.recorder.send(Event { component, regarding, severity, reason, message, action });
+        let related = related.map(pod_reference).map(Box::new);
+        self.recorder.send(Event {
+            component: SCHEDULER_NAME,
+            regarding: pod_reference(pod),
+            severity,
+            reason: reason.into(),
+            message,
+            action: Some((action, related)),
+        });
     }
 
-    async fn patch_status(&self, pod: &PodInfo, status: serde_json::Value) -> bool {
+    async fn patch_pod_status(&self, pod: &PodInfo, patch: serde_json::Value) -> bool {
         let api: Api<Pod> = Api::namespaced(self.client.clone(), &pod.namespace);
-        match api.patch_status(&pod.name, &PatchParams::default(), &Patch::Strategic(status)).await
-        {
-            Err(kube::Error::Api(status)) if matches!(status.code, 404 | 409) => true,
+        let patch = Patch::Strategic(patch);
+        match api.patch_status(&pod.name, &PatchParams::default(), &patch).await {
+            // The pod was deleted or replaced, so its status no longer matters.
+            Err(error) if is_not_found_or_conflict(&error) => true,
             Err(error) => {
                 warn!(pod = %pod.name, namespace = %pod.namespace, error = chain(&error), "cannot say why a pod has no node");
                 false
@@ -196,89 +226,126 @@ impl Binder {
         pod: &PodInfo,
         node: &str,
     ) -> Result<(), kube::Error> {
+        match self.mark_and_delete_victim(victim).await {
+            Ok(()) => {}
+            // The victim is already deleted. A new pod may even have the victim's name.
+            Err(error) if is_not_found_or_conflict(&error) => return Ok(()),
+            Err(error) => return Err(error),
+        }
+
+        let message = format!("Preempted by pod {} on node {node}", pod.uid);
+        self.record_event(Severity::Normal, "Preempted", "Preempting", victim, Some(pod), message);
+        Ok(())
+    }
+
+    /// Gives the pod `victim` the condition `DisruptionTarget`, and then deletes the pod.
+    async fn mark_and_delete_victim(&self, victim: &PodInfo) -> Result<(), kube::Error> {
         let api: Api<Pod> = Api::namespaced(self.client.clone(), &victim.namespace);
+
+        // Write the condition first, so that controllers know that the pod did not fail by itself.
         let condition = json!({
             "type": DISRUPTION_TARGET, "status": "True", "reason": PREEMPTED,
             "message": format!("{SCHEDULER_NAME}: preempting to accommodate a higher priority pod"),
             "observedGeneration": victim.generation, "lastTransitionTime": rfc3339(jiff::Timestamp::now()),
         });
         let patch = json!({"metadata": {"uid": victim.uid}, "status": {"conditions": [condition]}});
-        let deletion = DeleteParams::default()
-            .preconditions(Preconditions { uid: Some(victim.uid.clone()), resource_version: None });
-        let params = PatchParams::default();
         let patch = Patch::Strategic(patch);
-        let evicted = async {
-            retry_unknown(|| api.patch_status(&victim.name, &params, &patch)).await?;
-            retry_unknown(|| api.delete(&victim.name, &deletion)).await
-        };
-        match evicted.await {
-            Ok(()) => {}
-            // Another pod may have its name already.
-            Err(kube::Error::Api(status)) if matches!(status.code, 404 | 409) => return Ok(()),
-            Err(error) => return Err(error),
-        }
-        let note = format!("Preempted by pod {} on node {node}", pod.uid);
-        self.record(Severity::Normal, "Preempted", "Preempting", victim, Some(pod), note);
-        Ok(())
+        let params = PatchParams::default();
+        retry_while_outcome_unknown(|| api.patch_status(&victim.name, &params, &patch)).await?;
+
+        // Delete the victim. The UID precondition protects a new pod that has the same name.
+        let same_uid = Preconditions { uid: Some(victim.uid.clone()), resource_version: None };
+        let deletion = DeleteParams::default().preconditions(same_uid);
+        retry_while_outcome_unknown(|| api.delete(&victim.name, &deletion)).await
     }
 }
 
 /// Repeats an idempotent write while its outcome is unknown.
-async fn retry_unknown<T, F: Future<Output = Result<T, kube::Error>>>(
-    write: impl Fn() -> F,
+async fn retry_while_outcome_unknown<T, F: Future<Output = Result<T, kube::Error>>>(
+    send_request: impl Fn() -> F,
 ) -> Result<T, kube::Error> {
-    for repetition in 0..REPETITIONS {
-        let answer = write().await;
-        let is_certain = match &answer {
+    for attempt in 0..MAX_RETRIES {
+        let result = send_request().await;
+        let is_outcome_known = match &result {
             Ok(_) => true,
-            // These refuse one attempt, as for a failed webhook, and say nothing of earlier ones.
-            Err(kube::Error::Api(status)) if matches!(status.code, 429 | 500) => repetition == 0,
+            // The codes 429 and 500 reject this one attempt, for example because a webhook failed.
+            // They do not show whether an earlier attempt took effect.
+            Err(kube::Error::Api(status)) if matches!(status.code, 429 | 500) => attempt == 0,
             Err(kube::Error::Api(status)) => status.code < 500,
             Err(_) => false,
         };
-        if is_certain {
-            return answer;
+        if is_outcome_known {
+            return result;
         }
-        tokio::time::sleep(FIRST_PAUSE.saturating_mul(1 << repetition)).await;
+
+        let delay = FIRST_RETRY_DELAY.saturating_mul(1 << attempt);
+        tokio::time::sleep(delay).await;
     }
-    write().await
+    send_request().await
+}
+
+/// Returns `true` if the API server responded with 404 (Not Found) or 409 (Conflict).
+fn is_not_found_or_conflict(error: &kube::Error) -> bool {
+    matches!(error, kube::Error::Api(status) if matches!(status.code, 404 | 409))
+}
+
+/// Builds the reference by which an Event identifies `pod`.
+fn pod_reference(pod: &PodInfo) -> ObjectReference {
+    ObjectReference {
+        api_version: Some("v1".into()),
+        kind: Some("Pod".into()),
+        namespace: Some(pod.namespace.clone()),
+        name: Some(pod.name.clone()),
+        uid: Some(pod.uid.clone()),
+        ..ObjectReference::default()
+    }
 }
 
 /// Whether the pod's condition `PodScheduled` is false.
-pub(crate) fn is_refused(pod: &Pod) -> bool {
-    skiff_api::pod::condition(pod, POD_SCHEDULED).is_some_and(|one| one.status == "False")
+pub(crate) fn is_reported_unschedulable(pod: &Pod) -> bool {
+    skiff_api::pod::condition(pod, POD_SCHEDULED)
+        .is_some_and(|condition| condition.status == "False")
 }
 
 /// Status patch with the reason why a pod has no node, and with its nomination.
 /// Only the first report sets the transition time.
-fn refusal(pod: &PodInfo, refused: &Refused, now: jiff::Timestamp) -> serde_json::Value {
+fn refusal_status_patch(
+    pod: &PodInfo,
+    report: &RefusalReport,
+    now: jiff::Timestamp,
+) -> serde_json::Value {
     let mut status = json!({});
-    if let Some(report) = refused.report {
+
+    // Write the condition `PodScheduled` only if its message is new.
+    if let Some(kind) = report.kind {
         let mut condition = json!({
             "type": POD_SCHEDULED, "status": "False", "reason": "Unschedulable",
-            "message": refused.message, "observedGeneration": pod.generation, "lastProbeTime": null,
+            "message": report.message, "observedGeneration": pod.generation, "lastProbeTime": null,
         });
-        if report == Report::First {
+        // Only the first report changes the condition's status, so only it sets the time.
+        if kind == ReportKind::First {
             condition.put(&["lastTransitionTime"], rfc3339(now));
         }
         status.put(&["conditions"], json!([condition]));
     }
-    match &refused.nomination {
-        Nomination::Keep => {}
-        Nomination::Set(node) => status.put(&["nominatedNodeName"], json!(node)),
-        Nomination::Clear => status.put(&["nominatedNodeName"], json!(null)),
+
+    match &report.nomination {
+        NominationChange::Keep => {}
+        NominationChange::Set(node) => status.put(&["nominatedNodeName"], json!(node)),
+        NominationChange::Clear => status.put(&["nominatedNodeName"], json!(null)),
     }
+
     json!({"metadata": {"uid": pod.uid}, "status": status})
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::typed;
+    use crate::testing::from_json;
 
     #[test]
     fn a_refusal_has_the_generation_and_the_first_transition_time() {
-        let pod: Pod = typed(json!({
+        let pod: Pod = from_json(json!({
             "metadata": {"uid": "u", "namespace": "n", "name": "p", "generation": 3},
             "spec": {"containers": []},
         }));
@@ -286,18 +353,22 @@ mod tests {
             let pod = PodInfo::of(&pod).unwrap();
             let message = "no room".to_owned();
             let report = Some(report);
-            let refused = Refused { message, report, nomination: Nomination::Set("a".into()) };
-            refusal(&pod, &refused, jiff::Timestamp::UNIX_EPOCH)
+            let refused = RefusalReport {
+                message,
+                kind: report,
+                nomination: NominationChange::Set("a".into()),
+            };
+            refusal_status_patch(&pod, &refused, jiff::Timestamp::UNIX_EPOCH)
         };
-        assert_eq!(patch(Report::First)["status"]["nominatedNodeName"], "a");
-        let first = &patch(Report::First)["status"]["conditions"][0];
+        assert_eq!(patch(ReportKind::First)["status"]["nominatedNodeName"], "a");
+        let first = &patch(ReportKind::First)["status"]["conditions"][0];
         assert_eq!(first["observedGeneration"], 3);
         assert_eq!(first["lastTransitionTime"], "1970-01-01T00:00:00Z");
-        let again = &patch(Report::Again)["status"]["conditions"][0];
+        let again = &patch(ReportKind::Again)["status"]["conditions"][0];
         assert_eq!(again.get("lastTransitionTime"), None, "the first transition time stays");
-        assert!(!is_refused(&pod));
+        assert!(!is_reported_unschedulable(&pod));
         let mut refused = pod.clone();
-        refused.status = Some(typed(json!({"conditions": [first.clone()]})));
-        assert!(is_refused(&refused));
+        refused.status = Some(from_json(json!({"conditions": [first.clone()]})));
+        assert!(is_reported_unschedulable(&refused));
     }
 }

@@ -9,29 +9,29 @@ use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use skiff_api::selector::LabelSelector;
 use skiff_client::Key;
 
-use crate::affinity::compile;
+use crate::affinity::compile_selector;
 use crate::pod_info::PodInfo;
 
 /// All budgets of the cluster.
 #[derive(Debug, Clone, Default)]
-pub struct Budgets(HashMap<Key, Budget>);
+pub struct Budgets(HashMap<Key, BudgetInfo>);
 
 #[derive(Debug, Clone)]
-struct Budget {
+struct BudgetInfo {
     namespace: String,
     /// `None` matches nothing, as does an empty selector here.
     selector: Option<LabelSelector>,
     /// Disruptions that are allowed now.
-    allowed: i64,
+    disruptions_allowed: i64,
     /// Names of pods whose eviction is counted already.
-    disrupted: HashSet<String>,
+    disrupted_pods: HashSet<String>,
 }
 
-impl Budget {
-    fn covers(&self, pod: &PodInfo) -> bool {
+impl BudgetInfo {
+    fn counts_eviction_of(&self, pod: &PodInfo) -> bool {
         let selects = |selector: &LabelSelector| selector.matches_labels(Some(&pod.labels));
         self.namespace == pod.namespace
-            && !self.disrupted.contains(&pod.name)
+            && !self.disrupted_pods.contains(&pod.name)
             && self.selector.as_ref().is_some_and(selects)
     }
 }
@@ -41,11 +41,11 @@ impl Budgets {
     pub fn upsert(&mut self, budget: &PodDisruptionBudget) {
         let selector = budget.spec.as_ref().and_then(|spec| spec.selector.as_ref());
         let status = budget.status.clone().unwrap_or_default();
-        let info = Budget {
+        let info = BudgetInfo {
             namespace: budget.metadata.namespace.clone().unwrap_or_default(),
-            selector: compile(selector).filter(|selector| !selector.is_empty()),
-            allowed: status.disruptions_allowed.into(),
-            disrupted: status.disrupted_pods.unwrap_or_default().into_keys().collect(),
+            selector: compile_selector(selector).filter(|selector| !selector.is_empty()),
+            disruptions_allowed: status.disruptions_allowed.into(),
+            disrupted_pods: status.disrupted_pods.unwrap_or_default().into_keys().collect(),
         };
         self.0.insert(Key::of(&budget.metadata), info);
     }
@@ -62,28 +62,30 @@ impl Budgets {
 
     /// Counts the eviction of `pod`, until the budget's next status does.
     pub fn use_for(&mut self, pod: &PodInfo) {
-        for budget in self.0.values_mut().filter(|budget| budget.covers(pod)) {
-            budget.allowed -= 1;
-            budget.disrupted.insert(pod.name.clone());
+        for budget in self.0.values_mut().filter(|budget| budget.counts_eviction_of(pod)) {
+            budget.disruptions_allowed -= 1;
+            budget.disrupted_pods.insert(pod.name.clone());
         }
     }
 
     /// For each of `pods`, whether its eviction after that of all earlier ones
     /// violates a budget.
     pub fn violated_by<'a>(&self, pods: impl Iterator<Item = &'a PodInfo>) -> Vec<bool> {
-        let mut budgets: Vec<(&Budget, i64)> =
-            self.0.values().map(|budget| (budget, budget.allowed)).collect();
-        pods.map(|pod| {
-            let mut violated = false;
-            for (budget, allowed) in &mut budgets {
-                if budget.covers(pod) {
-                    *allowed -= 1;
-                    violated |= *allowed < 0;
+        // Each budget is paired with the number of disruptions that it still allows.
+        let mut budgets: Vec<(&BudgetInfo, i64)> =
+            self.0.values().map(|budget| (budget, budget.disruptions_allowed)).collect();
+
+        let simulate_eviction = |pod: &PodInfo| {
+            let mut violates_budget = false;
+            for (budget, remaining) in &mut budgets {
+                if budget.counts_eviction_of(pod) {
+                    *remaining -= 1;
+                    violates_budget |= *remaining < 0;
                 }
             }
-            violated
-        })
-        .collect()
+            violates_budget
+        };
+        pods.map(simulate_eviction).collect()
     }
 }
 
@@ -92,10 +94,10 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::testing::{labelled, pod, typed};
+    use crate::testing::{from_json, pod, pod_with_labels};
 
-    fn budget(selector: serde_json::Value, allowed: i32) -> PodDisruptionBudget {
-        typed(json!({
+    fn disruption_budget(selector: serde_json::Value, allowed: i32) -> PodDisruptionBudget {
+        from_json(json!({
             "metadata": {"name": "b", "namespace": "default"},
             "spec": {"selector": selector},
             "status": {"disruptionsAllowed": allowed, "currentHealthy": 1, "desiredHealthy": 1,
@@ -115,7 +117,7 @@ mod tests {
         ];
         for (name, selector, allowed, expected) in cases {
             let mut budgets = Budgets::default();
-            budgets.upsert(&budget(selector, allowed));
+            budgets.upsert(&disruption_budget(selector, allowed));
             assert_eq!(budgets.violated_by(pods.iter()), expected, "{name}");
         }
     }
@@ -123,10 +125,10 @@ mod tests {
     #[test]
     fn an_eviction_counts_before_the_status_shows_it() {
         let mut budgets = Budgets::default();
-        let web = budget(json!({"matchLabels": {"app": "web"}}), 1);
+        let web = disruption_budget(json!({"matchLabels": {"app": "web"}}), 1);
         budgets.upsert(&web);
         let [a, b] = ["a", "b"].map(|name| pod(name, json!({})));
-        budgets.use_for(&labelled("x", json!({"app": "db"}), json!({})));
+        budgets.use_for(&pod_with_labels("x", json!({"app": "db"}), json!({})));
         assert_eq!(budgets.violated_by([&b].into_iter()), [false]);
         budgets.use_for(&a);
         assert_eq!(budgets.violated_by([&a, &b].into_iter()), [false, true]);

@@ -32,14 +32,19 @@ impl Changes {
     }
 
     /// Changes that may make an unschedulable pod schedulable.
-    pub(crate) fn that_help(refused: &Unschedulable) -> Self {
+    pub(crate) fn that_may_help_pod(refused: &Unschedulable) -> Self {
         if refused.problem.is_some() {
             return Self::ALL;
         }
-        refused.refusals.keys().map(Self::that_resolve).fold(Self::NODE, |all, one| all | one)
+        // A change of the nodes can always help, because a new node may fit the pod.
+        let mut changes = Self::NODE;
+        for refusal in refused.refusals.keys() {
+            changes = changes | Self::that_may_resolve_refusal(refusal);
+        }
+        changes
     }
 
-    fn that_resolve(refusal: &Refusal) -> Self {
+    fn that_may_resolve_refusal(refusal: &Refusal) -> Self {
         match refusal {
             _ if *refusal == TOO_MANY_VOLUMES => Self::STORAGE | Self::POD_GONE,
             _ if *refusal == NO_CAPACITY => Self::STORAGE,
@@ -85,21 +90,26 @@ mod tests {
             problem: None,
             preemption: None,
         };
-        let full = refused(Refusal::Insufficient("cpu".into()));
-        let giant = refused(Refusal::TooSmall("cpu".into()));
-        let lonely = refused(Refusal::PodAffinity);
+        let lacks_free_cpu = refused(Refusal::Insufficient("cpu".into()));
+        let larger_than_node = refused(Refusal::TooSmall("cpu".into()));
+        let lacks_affinity_match = refused(Refusal::PodAffinity);
         let cases = [
-            ("resources are freed", &full, Changes::POD_GONE, true),
-            ("another pod takes resources", &full, Changes::POD_PLACED, false),
-            ("a larger node", &full, Changes::NODE, true),
-            ("resources of too small a node are freed", &giant, Changes::POD_GONE, false),
-            ("a pod for the affinity", &lonely, Changes::POD_PLACED, true),
+            ("resources are freed", &lacks_free_cpu, Changes::POD_GONE, true),
+            ("another pod takes resources", &lacks_free_cpu, Changes::POD_PLACED, false),
+            ("a larger node", &lacks_free_cpu, Changes::NODE, true),
+            (
+                "resources of too small a node are freed",
+                &larger_than_node,
+                Changes::POD_GONE,
+                false,
+            ),
+            ("a pod for the affinity", &lacks_affinity_match, Changes::POD_PLACED, true),
             ("a detachment", &refused(TOO_MANY_VOLUMES), Changes::STORAGE, true),
             ("new capacity", &refused(NO_CAPACITY), Changes::STORAGE, true),
-            ("a volume", &lonely, Changes::STORAGE, false),
+            ("a volume", &lacks_affinity_match, Changes::STORAGE, false),
         ];
         for (name, refused, change, helps) in cases {
-            assert_eq!(Changes::that_help(refused).intersects(change), helps, "{name}");
+            assert_eq!(Changes::that_may_help_pod(refused).intersects(change), helps, "{name}");
         }
     }
 }

@@ -15,41 +15,91 @@ use k8s_openapi::api::core::v1::{Namespace, Node};
 
 use crate::affinity::Term;
 use crate::budgets::Budgets;
-use crate::images::{ImageCounts, Shares};
+use crate::images::{ImageCounts, ImageShares};
 pub use crate::node_info::{NodeInfo, Properties};
 pub use crate::pod_info::{Labels, PodInfo};
 use crate::resource_claims::ResourceClaims;
-use crate::services::Services;
+use crate::services::ServiceSelectors;
 use crate::volumes::{ClaimError, Volumes, Wants};
 
 /// Nodes, their pods, labels of namespaces, volumes and disruption budgets.
 #[derive(Debug, Clone, Default)]
 pub struct Cluster {
-    /// By name.
+    /// All nodes, sorted by name. Other modules refer to a node by its index in this list.
     nodes: Vec<NodeInfo>,
-    /// The version of each node.
-    versions: Vec<u64>,
-    version: u64,
-    /// Version of the last change that affects other nodes too: a new node, a
-    /// label, a namespace.
-    structure: u64,
+    /// Version numbers that show which nodes have changed.
+    versions: Versions,
+
+    /// All bound and assumed pods, by UID.
     pods: HashMap<String, Arc<PodInfo>>,
-    /// Number of pods by priority.
-    priorities: BTreeMap<i32, usize>,
-    /// Uids of pods whose node is unknown.
-    orphans: BTreeSet<String>,
-    /// Pods for which room is kept, by uid, with their nodes.
-    nominated: HashMap<String, (Arc<PodInfo>, String)>,
-    /// Topology keys of required anti-affinity.
-    anti_affinity_keys: BTreeSet<String>,
-    /// Topology keys of the terms by which pods attract or repel others.
-    weighted_keys: BTreeSet<String>,
+    /// The number of bound and assumed pods that have each priority.
+    pod_counts_by_priority: BTreeMap<i32, usize>,
+    /// The UIDs of the pods whose node is not in the cache. Pods and nodes come from different
+    /// watches, so a pod may arrive before its node.
+    pods_on_unknown_nodes: BTreeSet<String>,
+    /// The pending pods for which room is reserved on a node, by UID.
+    nominees: HashMap<String, Nominee>,
+    /// The topology keys that pods have used in their pod affinity and anti-affinity.
+    topology_keys: TopologyKeys,
+
+    /// For each container image, the number of nodes that have the image.
     images: ImageCounts,
-    pub(crate) services: Services,
+    /// The selectors of all Services. Pods behind the same Services are spread over the nodes.
+    pub(crate) services: ServiceSelectors,
+    /// The labels of each namespace, by the namespace's name.
     namespaces: HashMap<String, Labels>,
+    /// The claims, volumes and StorageClasses.
     volumes: Volumes,
+    /// The names of the existing ResourceClaims and ResourceClaimTemplates.
     pub(crate) resource_claims: ResourceClaims,
+    /// The PodDisruptionBudgets, which influence the choice of victims in a preemption.
     budgets: Budgets,
+}
+
+/// A counter of the changes to the cached cluster, with the counter's value at each node's last
+/// change.
+#[derive(Debug, Clone, Default)]
+struct Versions {
+    /// The version of the newest change. Each change increments this number.
+    latest: u64,
+    /// The version of each node's last change, in the same order as the cluster's list of nodes.
+    by_node: Vec<u64>,
+    /// The version of the last change that affects more than one node. Examples are a new node,
+    /// and a changed label of a node or a namespace.
+    structure: u64,
+}
+
+impl Versions {
+    /// Records that the node at `index`, one of its pods or one of its nominees has changed.
+    fn mark_node_changed(&mut self, index: usize) {
+        self.latest += 1;
+        self.by_node[index] = self.latest;
+    }
+
+    /// Records a change after which all nodes must be assessed again.
+    fn mark_structure_changed(&mut self) {
+        self.latest += 1;
+        self.structure = self.latest;
+    }
+}
+
+/// A pending pod for which room is reserved on a node.
+#[derive(Debug, Clone)]
+struct Nominee {
+    pod: Arc<PodInfo>,
+    /// The name of the node on which the room is reserved.
+    node: String,
+}
+
+/// The topology keys that occur in the pod affinity and anti-affinity of the cluster's pods.
+///
+/// A topology key is a node label, such as the zone, that divides the nodes into groups.
+#[derive(Debug, Clone, Default)]
+struct TopologyKeys {
+    /// The topology keys of required anti-affinity terms, which can forbid a node for a new pod.
+    anti_affinity: BTreeSet<String>,
+    /// The topology keys of the terms that raise or lower a node's score for a new pod.
+    weighted: BTreeSet<String>,
 }
 
 impl Cluster {
@@ -60,37 +110,28 @@ impl Cluster {
 
     /// Returns a node.
     pub fn node(&self, name: &str) -> Option<&NodeInfo> {
-        self.position(name).ok().map(|index| &self.nodes[index])
+        let index = self.node_index(name).ok()?;
+        Some(&self.nodes[index])
     }
 
     /// Index of a node in [`Self::nodes`], or the one that it would have.
-    pub(crate) fn position(&self, name: &str) -> Result<usize, usize> {
+    pub(crate) fn node_index(&self, name: &str) -> Result<usize, usize> {
         self.nodes.binary_search_by(|node| node.name().cmp(name))
     }
 
     /// Indexes of the nodes that have changed after `version`.
-    pub(crate) fn changed_since(&self, version: u64) -> impl Iterator<Item = usize> {
-        let changed = self.versions.iter().enumerate().filter(move |(_, one)| **one > version);
-        changed.map(|(index, _)| index)
+    pub(crate) fn nodes_changed_since(&self, version: u64) -> impl Iterator<Item = usize> {
+        let node_versions = &self.versions.by_node;
+        (0..node_versions.len()).filter(move |&index| node_versions[index] > version)
     }
 
     pub(crate) fn version(&self) -> u64 {
-        self.version
+        self.versions.latest
     }
 
     /// Version of the last change that affects all nodes.
-    pub(crate) fn structure(&self) -> u64 {
-        self.structure
-    }
-
-    fn touch(&mut self, index: usize) {
-        self.version += 1;
-        self.versions[index] = self.version;
-    }
-
-    fn restructure(&mut self) {
-        self.version += 1;
-        self.structure = self.version;
+    pub(crate) fn structure_version(&self) -> u64 {
+        self.versions.structure
     }
 
     /// All pods that have a node.
@@ -104,21 +145,22 @@ impl Cluster {
     }
 
     /// Whether any pod has a lower priority.
-    pub(crate) fn has_lower(&self, priority: i32) -> bool {
-        self.priorities.first_key_value().is_some_and(|(lowest, _)| *lowest < priority)
+    pub(crate) fn has_pod_below_priority(&self, priority: i32) -> bool {
+        let lowest_priority = self.pod_counts_by_priority.keys().next();
+        lowest_priority.is_some_and(|lowest| *lowest < priority)
     }
 
     /// Topology keys of the required anti-affinity of pods.
     pub(crate) fn anti_affinity_keys(&self) -> impl Iterator<Item = &String> {
-        self.anti_affinity_keys.iter()
+        self.topology_keys.anti_affinity.iter()
     }
 
-    pub(crate) fn weighted_keys(&self) -> impl Iterator<Item = &String> {
-        self.weighted_keys.iter()
+    pub(crate) fn weighted_affinity_keys(&self) -> impl Iterator<Item = &String> {
+        self.topology_keys.weighted.iter()
     }
 
-    pub(crate) fn image_shares(&self, pod: &PodInfo) -> Shares {
-        self.images.shares(pod, self.nodes.len())
+    pub(crate) fn image_shares(&self, pod: &PodInfo) -> ImageShares {
+        self.images.shares_for_pod(pod, self.nodes.len())
     }
 
     /// Claims, volumes and classes.
@@ -132,11 +174,15 @@ impl Cluster {
     }
 
     /// The requirements of the pod's claims, or the reason why no node can meet them.
-    pub(crate) fn wants(&self, pod: &PodInfo) -> Result<Wants<'_>, ClaimError> {
-        self.resource_claims.check(pod)?;
-        let nominees = self.nominated.values().map(|(nominee, _)| nominee);
-        let ahead = nominees.filter(|nominee| nominee.priority >= pod.priority);
-        self.volumes.wants_among(pod, self.pods.values().chain(ahead))
+    pub(crate) fn claim_requirements(&self, pod: &PodInfo) -> Result<Wants<'_>, ClaimError> {
+        self.resource_claims.check_all_exist(pod)?;
+
+        // A claim with the access mode `ReadWriteOncePod` may be taken by a pod that has a node, or
+        // by a nominee that has at least the same priority.
+        let nominees = self.nominees.values().map(|nominee| &nominee.pod);
+        let preceding_nominees = nominees.filter(|nominee| nominee.priority >= pod.priority);
+        let competing_pods = self.pods.values().chain(preceding_nominees);
+        self.volumes.claim_requirements_among(pod, competing_pods)
     }
 
     /// PodDisruptionBudgets.
@@ -155,140 +201,187 @@ impl Cluster {
     }
 
     /// Whether an affinity term selects `pod`.
-    pub(crate) fn selects(&self, term: &Term, pod: &PodInfo) -> bool {
-        term.selects(&pod.namespace, &pod.labels, || self.namespace_labels(&pod.namespace))
+    pub(crate) fn term_selects_pod(&self, term: &Term, pod: &PodInfo) -> bool {
+        term.selects_pod(&pod.namespace, &pod.labels, || self.namespace_labels(&pod.namespace))
     }
 
     /// Adds or replaces a node. Returns whether a change may affect which pods
     /// fit; heartbeats and new images do not.
     pub fn upsert_node(&mut self, node: &Node) -> bool {
-        let new = Properties::of(node);
+        let properties = Properties::from_node(node);
         let storage_changed = self.volumes.upsert_node(node);
-        match self.position(&new.name) {
-            Ok(index) => {
-                let old = Arc::clone(&self.nodes[index].properties);
-                if *old == new && !storage_changed {
-                    return false;
-                }
-                let moved = old.labels != new.labels;
-                let changed = !old.fits_same_pods(&new);
-                self.images.remove(&old);
-                self.images.add(&new);
-                self.nodes[index].properties = Arc::new(new);
-                self.touch(index);
-                if moved {
-                    self.restructure();
-                }
-                changed || storage_changed
-            }
+
+        match self.node_index(&properties.name) {
+            Ok(index) => self.update_node(index, properties, storage_changed),
             Err(index) => {
-                self.images.add(&new);
-                let here = |uid: &&String| {
-                    self.pods.get(*uid).is_some_and(|pod| pod.node.as_ref() == Some(&new.name))
-                };
-                let found: Vec<String> = self.orphans.iter().filter(here).cloned().collect();
-                let nominees = self.nominated.values().filter(|(_, node)| *node == new.name);
-                let mut info = NodeInfo {
-                    nominees: nominees.map(|(pod, _)| pod.clone()).collect(),
-                    properties: Arc::new(new),
-                    ..NodeInfo::default()
-                };
-                for uid in found {
-                    self.orphans.remove(&uid);
-                    self.pods.get(&uid).into_iter().for_each(|pod| info.add(pod.clone()));
-                }
-                self.nodes.insert(index, info);
-                self.restructure();
-                self.versions.insert(index, self.version);
+                self.insert_node(index, properties);
                 true
             }
         }
     }
 
-    /// Removes a node. Its pods are kept until they are deleted.
-    pub fn remove_node(&mut self, name: &str) {
-        let Ok(index) = self.position(name) else { return };
-        let node = self.nodes.remove(index);
-        self.versions.remove(index);
-        self.volumes.remove_node(name);
-        self.images.remove(&node.properties);
-        self.orphans.extend(node.pods.iter().map(|pod| pod.uid.clone()));
-        self.restructure();
+    /// Replaces the properties of the node at `index`. Returns `true` if the change may affect
+    /// which pods fit on the node.
+    ///
+    /// `storage_changed` says whether the node has gained or lost the ability to store local
+    /// volumes.
+    fn update_node(&mut self, index: usize, new: Properties, storage_changed: bool) -> bool {
+        let old = Arc::clone(&self.nodes[index].properties);
+        if *old == new && !storage_changed {
+            return false;
+        }
+        let labels_changed = old.labels != new.labels;
+        let may_fit_other_pods = storage_changed || !old.fits_same_pods(&new);
+
+        self.images.remove_node(&old);
+        self.images.add_node(&new);
+        self.nodes[index].properties = Arc::new(new);
+
+        self.versions.mark_node_changed(index);
+        // A new label can move the node to another zone, which affects the other nodes too.
+        if labels_changed {
+            self.versions.mark_structure_changed();
+        }
+        may_fit_other_pods
     }
 
+    /// Inserts a new node at `index` of the sorted list of nodes.
+    fn insert_node(&mut self, index: usize, properties: Properties) {
+        self.images.add_node(&properties);
+        let mut node = NodeInfo { properties: Arc::new(properties), ..NodeInfo::default() };
+
+        // Give the node the nominees that arrived before the node itself.
+        for nominee in self.nominees.values() {
+            if nominee.node == node.name() {
+                node.nominees.push(nominee.pod.clone());
+            }
+        }
+
+        // Give the node the pods that arrived before the node itself.
+        let is_on_node = |uid: &&String| {
+            self.pods.get(*uid).is_some_and(|pod| pod.node.as_deref() == Some(node.name()))
+        };
+        let uids: Vec<String> =
+            self.pods_on_unknown_nodes.iter().filter(is_on_node).cloned().collect();
+        for uid in uids {
+            self.pods_on_unknown_nodes.remove(&uid);
+            if let Some(pod) = self.pods.get(&uid) {
+                node.add(pod.clone());
+            }
+        }
+
+        // The insertion shifts the indexes of other nodes, so all nodes must be assessed again.
+        self.nodes.insert(index, node);
+        self.versions.mark_structure_changed();
+        self.versions.by_node.insert(index, self.versions.latest);
+    }
+
+    /// Removes a node. Its pods are kept until they are deleted.
+    pub fn remove_node(&mut self, name: &str) {
+        let Ok(index) = self.node_index(name) else { return };
+        let node = self.nodes.remove(index);
+        self.versions.by_node.remove(index);
+
+        self.volumes.remove_node(name);
+        self.images.remove_node(&node.properties);
+        for pod in &node.pods {
+            self.pods_on_unknown_nodes.insert(pod.uid.clone());
+        }
+        self.versions.mark_structure_changed();
+    }
+
+    /// Records the topology keys of the pod's affinity and anti-affinity terms.
     fn add_topology_keys(&mut self, pod: &PodInfo) {
-        let mut is_new = false;
-        for term in pod.anti_affinity() {
-            is_new |= self.anti_affinity_keys.insert(term.topology_key.clone());
+        let mut has_new_key = false;
+        for term in pod.required_anti_affinity() {
+            has_new_key |= self.topology_keys.anti_affinity.insert(term.topology_key.clone());
         }
-        for (term, _) in pod.weighted_terms() {
-            is_new |= self.weighted_keys.insert(term.topology_key.clone());
+        for (term, _weight) in pod.weighted_affinity_terms() {
+            has_new_key |= self.topology_keys.weighted.insert(term.topology_key.clone());
         }
-        if is_new {
-            self.restructure();
+
+        // Each topology key needs a rule, which the existing assessments do not have.
+        if has_new_key {
+            self.versions.mark_structure_changed();
         }
     }
 
     /// Adds or replaces a pod that has a node.
     pub fn upsert_pod(&mut self, pod: Arc<PodInfo>) {
-        if self.pods.get(&pod.uid) == Some(&pod) {
+        let is_unchanged = self.pods.get(&pod.uid) == Some(&pod);
+        if is_unchanged {
             return;
         }
+
+        // Remove the old copy of the pod, so that the pod's requests are counted only once.
         self.remove_pod(&pod.uid);
         self.add_topology_keys(&pod);
-        match pod.node.as_deref().map(|name| self.position(name)) {
-            Some(Ok(index)) => {
-                self.nodes[index].add(pod.clone());
-                self.touch(index);
-            }
-            _ => drop(self.orphans.insert(pod.uid.clone())),
+
+        if let Some(index) = self.node_index_of_pod(&pod) {
+            self.nodes[index].add(pod.clone());
+            self.versions.mark_node_changed(index);
+        } else {
+            self.pods_on_unknown_nodes.insert(pod.uid.clone());
         }
-        *self.priorities.entry(pod.priority).or_default() += 1;
+
+        *self.pod_counts_by_priority.entry(pod.priority).or_default() += 1;
         self.pods.insert(pod.uid.clone(), pod);
     }
 
     /// Removes a pod and frees its resources. Returns whether it existed.
     pub fn remove_pod(&mut self, uid: &str) -> bool {
         let Some(pod) = self.pods.remove(uid) else { return false };
-        self.orphans.remove(uid);
-        if let Some(count) = self.priorities.get_mut(&pod.priority) {
+        self.pods_on_unknown_nodes.remove(uid);
+
+        if let Some(count) = self.pod_counts_by_priority.get_mut(&pod.priority) {
             *count -= 1;
             if *count == 0 {
-                self.priorities.remove(&pod.priority);
+                self.pod_counts_by_priority.remove(&pod.priority);
             }
         }
-        if let Some(Ok(index)) = pod.node.as_deref().map(|name| self.position(name))
-            && self.nodes[index].remove(uid)
-        {
-            self.touch(index);
+
+        if let Some(index) = self.node_index_of_pod(&pod) {
+            let was_on_node = self.nodes[index].remove(uid);
+            if was_on_node {
+                self.versions.mark_node_changed(index);
+            }
         }
         true
     }
 
+    /// Returns the index of the pod's node, or `None` if the pod has no node that is in the cache.
+    fn node_index_of_pod(&self, pod: &PodInfo) -> Option<usize> {
+        let name = pod.node.as_deref()?;
+        self.node_index(name).ok()
+    }
+
     /// Keeps room for `pod` on a node, until it is withdrawn.
     pub fn nominate(&mut self, pod: Arc<PodInfo>, node: &str) {
+        // A pod can be nominated for only one node at a time.
         self.withdraw(&pod.uid);
         self.add_topology_keys(&pod);
-        self.nominated.insert(pod.uid.clone(), (pod.clone(), node.to_owned()));
-        if let Ok(index) = self.position(node) {
+
+        let nominee = Nominee { pod: pod.clone(), node: node.to_owned() };
+        self.nominees.insert(pod.uid.clone(), nominee);
+        if let Ok(index) = self.node_index(node) {
             self.nodes[index].nominees.push(pod);
-            self.touch(index);
+            self.versions.mark_node_changed(index);
         }
     }
 
     /// Keeps no more room for a pod. Returns the node on which there was some.
     pub fn withdraw(&mut self, uid: &str) -> Option<String> {
-        let (_, node) = self.nominated.remove(uid)?;
-        if let Ok(index) = self.position(&node) {
+        let nominee = self.nominees.remove(uid)?;
+        if let Ok(index) = self.node_index(&nominee.node) {
             self.nodes[index].nominees.retain(|pod| pod.uid != uid);
-            self.touch(index);
+            self.versions.mark_node_changed(index);
         }
-        Some(node)
+        Some(nominee.node)
     }
 
     /// Keeps no more room for any pod.
-    pub(crate) fn withdraw_all(&mut self) {
-        let uids: Vec<String> = self.nominated.keys().cloned().collect();
+    pub(crate) fn withdraw_all_nominations(&mut self) {
+        let uids: Vec<String> = self.nominees.keys().cloned().collect();
         for uid in uids {
             self.withdraw(&uid);
         }
@@ -296,19 +389,21 @@ impl Cluster {
 
     /// The node on which room is kept for a pod.
     pub fn nominated_node(&self, uid: &str) -> Option<&str> {
-        self.nominated.get(uid).map(|(_, node)| node.as_str())
+        self.nominees.get(uid).map(|nominee| nominee.node.as_str())
     }
 
     /// Adds or replaces a namespace. Returns whether its labels changed.
     pub fn upsert_namespace(&mut self, namespace: &Namespace) -> bool {
         let Some(name) = &namespace.metadata.name else { return false };
         let labels = namespace.metadata.labels.clone().unwrap_or_default();
-        let changed = self.namespaces.get(name) != Some(&labels);
+        let labels_changed = self.namespaces.get(name) != Some(&labels);
         self.namespaces.insert(name.clone(), labels);
-        if changed {
-            self.restructure();
+
+        // Affinity terms select namespaces by their labels, so the change may affect every node.
+        if labels_changed {
+            self.versions.mark_structure_changed();
         }
-        changed
+        labels_changed
     }
 
     /// Removes a namespace.
@@ -360,21 +455,21 @@ mod tests {
         let mut specs = SharedSpecs::default();
         let mut first = replica("a");
         let mut second = replica("b");
-        specs.share("set", &mut first);
-        specs.share("set", &mut second);
+        specs.share_spec("set", &mut first);
+        specs.share_spec("set", &mut second);
         assert!(Arc::ptr_eq(&first.spec, &second.spec));
-        let kept: Vec<&str> =
+        let volume_names: Vec<&str> =
             first.spec.volumes.iter().flatten().map(|volume| volume.name.as_str()).collect();
-        assert_eq!(kept, ["data"], "only claims matter");
+        assert_eq!(volume_names, ["data"], "only claims matter");
     }
 
     #[test]
     fn a_heartbeat_is_not_a_change() {
         let mut cluster = Cluster::default();
         assert!(cluster.upsert_node(&node("n", json!({}))));
-        let mut beat = node("n", json!({}));
-        beat.metadata.resource_version = Some("2".into());
-        assert!(!cluster.upsert_node(&beat));
+        let mut heartbeat = node("n", json!({}));
+        heartbeat.metadata.resource_version = Some("2".into());
+        assert!(!cluster.upsert_node(&heartbeat));
         let images = json!({"status": {"images": [{"names": ["web:1"], "sizeBytes": 1}]}});
         assert!(!cluster.upsert_node(&node("n", images)), "an image frees no resources");
         assert_eq!(cluster.node("n").unwrap().properties.images.len(), 1);

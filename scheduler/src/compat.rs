@@ -6,6 +6,6 @@ use crate::volumes::{Volumes, Wants};
 impl Volumes {
     /// Returns the requirements of the pod's claims, or the reason why no node can meet them.
     pub fn wants<'a>(&'a self, pod: &PodInfo, cluster: &'a Cluster) -> Result<Wants<'a>, String> {
-        self.wants_among(pod, cluster.pods()).map_err(|error| error.to_string())
+        self.claim_requirements_among(pod, cluster.pods()).map_err(|error| error.to_string())
     }
 }

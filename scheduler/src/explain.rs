@@ -19,46 +19,47 @@ use skiff_api::scheduling::{
 
 use crate::SCHEDULER_NAME;
 use crate::cluster::{Cluster, NodeInfo, PodInfo};
-use crate::filter::{NO_CAPACITY, Refusal, TOO_MANY_VOLUMES, each_request, every_refusal};
+use crate::filter::{NO_CAPACITY, Refusal, TOO_MANY_VOLUMES, every_refusal, for_each_request};
 use crate::place::{Placement, Placer};
 use crate::score::RULES;
 use crate::volumes::Volumes;
 
 /// Number of decisions that are kept, at most about 500 bytes each.
-const KEPT: usize = 1000;
+const MAX_STORED_DECISIONS: usize = 1000;
 /// Number of alternatives in [`Explanation::changes`].
-const ALTERNATIVES: usize = 3;
+const MAX_ALTERNATIVE_FIXES: usize = 3;
 
 /// The most recent decisions.
 #[derive(Debug, Default)]
-pub(crate) struct Decisions {
+pub(crate) struct RecentDecisions {
     by_uid: HashMap<String, (Placement, Timestamp)>,
     /// Uids, the oldest first.
-    order: VecDeque<String>,
+    uids_by_age: VecDeque<String>,
 }
 
-impl Decisions {
+impl RecentDecisions {
     /// Adds a decision, and forgets the oldest one if there are too many.
     pub(crate) fn add(&mut self, uid: &str, placement: Placement, now: Timestamp) {
-        if self.by_uid.insert(uid.to_owned(), (placement, now)).is_none() {
-            self.order.push_back(uid.to_owned());
+        let is_new = self.by_uid.insert(uid.to_owned(), (placement, now)).is_none();
+        if is_new {
+            self.uids_by_age.push_back(uid.to_owned());
         }
-        if self.order.len() > KEPT
-            && let Some(oldest) = self.order.pop_front()
+        if self.uids_by_age.len() > MAX_STORED_DECISIONS
+            && let Some(oldest) = self.uids_by_age.pop_front()
         {
             self.by_uid.remove(&oldest);
         }
     }
 
     /// Explains a pod that has a node.
-    fn explain(&self, uid: &str, node: &str) -> Explanation {
+    fn explain_placement(&self, uid: &str, node: &str) -> Explanation {
         let scheduled = Explanation {
             verdict: Verdict::Scheduled,
             node: Some(node.to_owned()),
             ..Explanation::default()
         };
-        let Some((placement, at)) = self.by_uid.get(uid).filter(|(found, _)| found.node == node)
-        else {
+        let decision = self.by_uid.get(uid).filter(|(placement, _)| placement.node == node);
+        let Some((placement, decided_at)) = decision else {
             let message = format!(
                 "The pod is on node {node}. The scores of that decision are not kept: it is too old, \
                  from an earlier leader, or not by this scheduler."
@@ -76,20 +77,18 @@ impl Decisions {
             }
             _ => format!("Node {node} had the best score of {fitting} nodes that fit, of {nodes}."),
         };
-        let ranking = placement.ranking.iter().map(|ranked| RankedNode {
-            name: ranked.node.clone(),
-            score: ranked.score,
-            points: (RULES.iter().zip(&ranked.points))
-                .map(|((plugin, weight), points)| Points {
-                    plugin: (*plugin).to_owned(),
-                    weight: *weight,
-                    points: *points,
-                })
-                .collect(),
+        let ranking = placement.ranking.iter().map(|ranked| {
+            let rules_with_points = RULES.iter().zip(&ranked.points);
+            let points = rules_with_points.map(|((plugin, weight), points)| Points {
+                plugin: (*plugin).to_owned(),
+                weight: *weight,
+                points: *points,
+            });
+            RankedNode { name: ranked.node.clone(), score: ranked.score, points: points.collect() }
         });
         Explanation {
             message,
-            decided_at: Some(at.to_string()),
+            decided_at: Some(decided_at.to_string()),
             nodes,
             fitting,
             ranking: ranking.collect(),
@@ -100,8 +99,8 @@ impl Decisions {
 
 /// Explains `object` while this scheduler does not run. `holder` has its Lease.
 pub fn explain_absence(object: &Pod, holder: Option<&str>) -> Explanation {
-    if let Err(settled) = pending(object, &Decisions::default()) {
-        return *settled;
+    if let Err(explanation) = pending_pod_or_explanation(object, &RecentDecisions::default()) {
+        return *explanation;
     }
     let Some(holder) = holder else {
         return Explanation {
@@ -116,8 +115,9 @@ pub fn explain_absence(object: &Pod, holder: Option<&str>) -> Explanation {
         };
     };
     let conditions = object.status.iter().flat_map(|status| status.conditions.iter().flatten());
-    let report =
-        conditions.filter(|one| one.type_ == "PodScheduled").find_map(|one| one.message.as_deref());
+    let report = conditions
+        .filter(|condition| condition.type_ == "PodScheduled")
+        .find_map(|condition| condition.message.as_deref());
     let report = report.map(|text| format!(" The last report: {text}")).unwrap_or_default();
     let message = format!(
         "The pod waits for the scheduler {holder}, which holds the Lease kube-system/kube-scheduler.{report}"
@@ -126,19 +126,26 @@ pub fn explain_absence(object: &Pod, holder: Option<&str>) -> Explanation {
 }
 
 /// The pod, if it waits for the default scheduler. Otherwise the reason why not.
-fn pending(object: &Pod, decisions: &Decisions) -> Result<PodInfo, Box<Explanation>> {
-    let ignored =
+fn pending_pod_or_explanation(
+    object: &Pod,
+    decisions: &RecentDecisions,
+) -> Result<PodInfo, Box<Explanation>> {
+    let ignored_because =
         |message: String| Err(Box::new(Explanation { message, ..Explanation::default() }));
-    let Some(info) = PodInfo::of(object) else { return ignored("The pod has no spec.".into()) };
+    let Some(info) = PodInfo::of(object) else {
+        return ignored_because("The pod has no spec.".into());
+    };
     if let Some(node) = &info.node {
-        return Err(Box::new(decisions.explain(&info.uid, node)));
+        return Err(Box::new(decisions.explain_placement(&info.uid, node)));
     }
     if info.terminating || pod::is_terminal(object) {
-        return ignored("The pod has ended or is being deleted, so it gets no node.".into());
+        return ignored_because(
+            "The pod has ended or is being deleted, so it gets no node.".into(),
+        );
     }
     let scheduler = info.spec.scheduler_name.as_deref().unwrap_or(SCHEDULER_NAME);
     if scheduler != SCHEDULER_NAME {
-        return ignored(format!(
+        return ignored_because(format!(
             "The pod waits for the scheduler {scheduler} (spec.{SCHEDULER_NAME_FIELD})."
         ));
     }
@@ -155,66 +162,87 @@ fn pending(object: &Pod, decisions: &Decisions) -> Result<PodInfo, Box<Explanati
     Ok(info)
 }
 
-/// Explains `object`. `reported` is the message of its last event.
-pub(crate) fn explain(
+/// Explains `object`. `last_event_message` is the message of its last event.
+pub(crate) fn explain_pod(
     object: &Pod,
-    reported: Option<&str>,
-    decisions: &Decisions,
+    last_event_message: Option<&str>,
+    decisions: &RecentDecisions,
     placer: &mut Placer,
     cluster: &mut Cluster,
 ) -> Explanation {
-    let info = match pending(object, decisions) {
-        Ok(info) => info,
-        Err(settled) => return *settled,
+    let info = match pending_pod_or_explanation(object, decisions) {
+        Ok(info) => Arc::new(info),
+        Err(explanation) => return *explanation,
     };
-    let info = Arc::new(info);
-    // The room that is kept for the pod must not count against it.
-    let nominated = cluster.withdraw(&info.uid);
-    let mut result = explain_pending(&info, placer, cluster);
-    let obstacle = cluster.volumes().obstacle(&info, cluster.nodes(), Duration::ZERO);
-    if let Some(node) = nominated {
-        let on_node = cluster.node(&node).map_or(&[][..], |node| &node.pods);
-        let ending = on_node.iter().filter(|pod| pod.terminating);
-        let ending =
-            visible_names(&info.namespace, ending.map(|pod| (&*pod.namespace, &*pod.name)));
-        if result.verdict == Verdict::Unschedulable && !ending.is_empty() {
-            result.verdict = Verdict::Preempting;
-            result.changes =
-                vec![format!("wait until these pods on {node} have ended: {}", ending.join(", "))];
+
+    // Withdraw the pod's nomination for a moment. Otherwise, the room that is reserved for the
+    // pod would look like room that another pod uses.
+    let nominated_node = cluster.withdraw(&info.uid);
+    let mut explanation = explain_pending_pod(&info, placer, cluster);
+    let obstacle = cluster.volumes().find_obstacle(&info, cluster.nodes(), Duration::ZERO);
+
+    if let Some(node) = nominated_node {
+        // A nominated pod that does not fit yet waits for the terminating pods on its node.
+        let pods_on_node = cluster.node(&node).into_iter().flat_map(|node| &node.pods);
+        let terminating_pods = pods_on_node
+            .filter(|pod| pod.terminating)
+            .map(|pod| (pod.namespace.as_str(), pod.name.as_str()));
+        let names = visible_pod_names(&info.namespace, terminating_pods);
+        if explanation.verdict == Verdict::Unschedulable && !names.is_empty() {
+            explanation.verdict = Verdict::Preempting;
+            explanation.changes =
+                vec![format!("wait until these pods on {node} have ended: {}", names.join(", "))];
         }
+
+        // Restore the nomination.
         cluster.nominate(info, &node);
-        result.node = Some(node);
+        explanation.node = Some(node);
     }
-    if let Some(reported) = reported.filter(|_| result.verdict != Verdict::Schedulable) {
-        result.message = reported.to_owned();
+
+    if let Some(event_message) = last_event_message
+        && explanation.verdict != Verdict::Schedulable
+    {
+        explanation.message = event_message.to_owned();
     }
+
+    // A claim that blocks the pod takes precedence over all other findings.
     if let Some(obstacle) = obstacle {
-        result.message = match result.verdict {
+        explanation.message = match explanation.verdict {
             Verdict::Schedulable => obstacle.cause,
-            // The way out has its own field.
-            _ => result.message.replace(&obstacle.to_string(), &obstacle.cause),
+            // The message may contain the obstacle's cause and its fix. Keep only the cause,
+            // because the fix is shown separately in `changes`.
+            _ => explanation.message.replace(&obstacle.to_string(), &obstacle.cause),
         };
-        (result.verdict, result.changes) = (Verdict::Unschedulable, vec![obstacle.fix]);
+        explanation.verdict = Verdict::Unschedulable;
+        explanation.changes = vec![obstacle.fix];
     }
-    result
+    explanation
 }
 
 /// Names the pods of the asker's namespace, and only counts those of others.
-fn visible_names<'a>(own: &str, pods: impl Iterator<Item = (&'a str, &'a str)>) -> Vec<String> {
-    let (visible, hidden): (Vec<_>, Vec<_>) = pods.partition(|(namespace, _)| *namespace == own);
-    let hidden = (!hidden.is_empty()).then(|| format!("{} in other namespaces", hidden.len()));
-    visible.iter().map(|(namespace, name)| format!("{namespace}/{name}")).chain(hidden).collect()
+fn visible_pod_names<'a>(
+    visible_namespace: &str,
+    pods: impl Iterator<Item = (&'a str, &'a str)>,
+) -> Vec<String> {
+    let (visible, hidden): (Vec<_>, Vec<_>) =
+        pods.partition(|(namespace, _)| *namespace == visible_namespace);
+    let mut names: Vec<String> =
+        visible.iter().map(|(namespace, name)| format!("{namespace}/{name}")).collect();
+    if !hidden.is_empty() {
+        names.push(format!("{} in other namespaces", hidden.len()));
+    }
+    names
 }
 
 /// Explains a pod that waits for a node.
-fn explain_pending(pod: &Arc<PodInfo>, placer: &mut Placer, cluster: &Cluster) -> Explanation {
+fn explain_pending_pod(pod: &Arc<PodInfo>, placer: &mut Placer, cluster: &Cluster) -> Explanation {
     let nodes = cluster.nodes();
-    let result = Explanation {
+    let template = Explanation {
         verdict: Verdict::Unschedulable,
         nodes: nodes.len(),
         ..Explanation::default()
     };
-    let why = match placer.place(pod, None, cluster) {
+    let unschedulable = match placer.place(pod, None, cluster) {
         Ok(placement) => {
             let message = format!(
                 "{}{} of {} nodes fit. The scheduler will try the pod again within seconds.",
@@ -224,65 +252,68 @@ fn explain_pending(pod: &Arc<PodInfo>, placer: &mut Placer, cluster: &Cluster) -
             );
             let verdict = Verdict::Schedulable;
             let fitting = placement.fitting;
-            return Explanation { verdict, message, fitting, ..result };
+            return Explanation { verdict, message, fitting, ..template };
         }
-        Err(why) => why,
+        Err(unschedulable) => unschedulable,
     };
-    let message = why.to_string();
-    if let Some(problem) = why.problem {
+    let message = unschedulable.to_string();
+    if let Some(problem) = unschedulable.problem {
         return Explanation {
             message,
             changes: vec![format!("{SOLVE_THIS}: {problem}")],
-            ..result
+            ..template
         };
     }
     if nodes.is_empty() {
-        return Explanation { message, changes: vec!["add a node".into()], ..result };
+        return Explanation { message, changes: vec!["add a node".into()], ..template };
     }
-    let assessment = placer.assess(pod, cluster);
-    let minimums = assessment.minimums();
+    let assessment = placer.assessment_for(pod, cluster);
+    let minimums = assessment.global_minimums();
     let volumes = cluster.volumes();
-    let wants = cluster.wants(pod).unwrap_or_default();
+    let claim_requirements = cluster.claim_requirements(pod).unwrap_or_default();
     let mut refused = Vec::new();
-    for (index, real) in nodes.iter().enumerate() {
-        let with_nominees = real.with_nominees(pod.priority);
-        let node = with_nominees.as_ref().unwrap_or(real);
+    for (index, real_node) in nodes.iter().enumerate() {
+        let with_nominees = real_node.with_nominees(pod.priority);
+        let node = with_nominees.as_ref().unwrap_or(real_node);
         let mut refusals = every_refusal(pod, node);
-        refusals.extend(assessment.check(index, &minimums).err());
-        refusals.extend(volumes.filter(&wants, real).err());
+        refusals.extend(assessment.check_inter_pod_rules(index, &minimums).err());
+        refusals.extend(volumes.filter(&claim_requirements, real_node).err());
         let reasons = refusals.iter().map(|refusal| Reason {
             plugin: refusal.plugin().to_owned(),
             message: refusal.to_string(),
-            change: change(refusal, pod, node, volumes),
+            change: fix_for_refusal(refusal, pod, node, volumes),
         });
         refused.push(RefusedNode { name: node.name().to_owned(), reasons: reasons.collect() });
     }
-    let changes = alternatives(&refused);
-    Explanation { message, refused, changes, ..result }
+    let changes = alternative_fixes(&refused);
+    Explanation { message, refused, changes, ..template }
 }
 
 /// The least changes after which the pod could run. Nodes that need the same ones
 /// count as one alternative.
-fn alternatives(refused: &[RefusedNode]) -> Vec<String> {
-    let mut groups: BTreeMap<(usize, Vec<&str>), Vec<&str>> = BTreeMap::new();
+fn alternative_fixes(refused: &[RefusedNode]) -> Vec<String> {
+    // The key begins with the number of changes, so that the map sorts the simplest fix first.
+    let mut nodes_by_changes: BTreeMap<(usize, Vec<&str>), Vec<&str>> = BTreeMap::new();
     for node in refused {
         let changes: Vec<&str> = node.reasons.iter().map(|reason| &*reason.change).collect();
-        groups.entry((changes.len(), changes)).or_default().push(&node.name);
+        nodes_by_changes.entry((changes.len(), changes)).or_default().push(&node.name);
     }
-    let describe = |((_, changes), nodes): ((usize, Vec<&str>), Vec<&str>)| {
-        let place = match nodes[..] {
+
+    let mut fixes = Vec::new();
+    for ((_, changes), nodes) in nodes_by_changes.into_iter().take(MAX_ALTERNATIVE_FIXES) {
+        let location = match nodes[..] {
             [node] => format!("on {node}"),
             [node, other] => format!("on {node} or {other}"),
             [node, ..] => format!("on {node} or one of {} others", nodes.len() - 1),
             [] => String::new(),
         };
-        format!("{place}: {}", changes.join("; and "))
-    };
-    groups.into_iter().take(ALTERNATIVES).map(describe).collect()
+        fixes.push(format!("{location}: {}", changes.join("; and ")));
+    }
+    fixes
 }
 
 /// A change that would lift a refusal.
-fn change(refusal: &Refusal, pod: &PodInfo, node: &NodeInfo, volumes: &Volumes) -> String {
+fn fix_for_refusal(refusal: &Refusal, pod: &PodInfo, node: &NodeInfo, volumes: &Volumes) -> String {
     match refusal {
         _ if *refusal == TOO_MANY_VOLUMES => "remove a pod with a volume of the same driver".into(),
         _ if *refusal == NO_CAPACITY => {
@@ -297,21 +328,23 @@ fn change(refusal: &Refusal, pod: &PodInfo, node: &NodeInfo, volumes: &Volumes) 
         }
         Refusal::NodeAffinity => {
             let selector = pod.spec.node_selector.iter().flatten();
-            let missing: Vec<String> = selector
+            let missing_labels: Vec<String> = selector
                 .filter(|(key, value)| node.label(key) != Some(value))
                 .map(|(key, value)| format!("{key}={value}"))
                 .collect();
-            if missing.is_empty() {
+            if missing_labels.is_empty() {
                 "change the pod's node affinity or the node's labels".into()
             } else {
-                format!("label the node with {}, or change nodeSelector", missing.join(","))
+                format!("label the node with {}, or change nodeSelector", missing_labels.join(","))
             }
         }
         Refusal::HostPort => "free the host ports that the pod requests".into(),
         Refusal::TooManyPods => {
             format!("remove a pod: it has {} of {}", node.pods.len(), node.properties.max_pods)
         }
-        Refusal::Insufficient(name) | Refusal::TooSmall(name) => short_of(name, pod, node),
+        Refusal::Insufficient(name) | Refusal::TooSmall(name) => {
+            fix_for_resource_shortage(name, pod, node)
+        }
         Refusal::Spread => {
             "run more of the selected pods in other domains, or raise maxSkew".into()
         }
@@ -324,7 +357,7 @@ fn change(refusal: &Refusal, pod: &PodInfo, node: &NodeInfo, volumes: &Volumes) 
             "remove the pods there whose anti-affinity selects the pod".into()
         }
         Refusal::VolumeTaken => "remove the other pod that uses the ReadWriteOncePod claim".into(),
-        Refusal::VolumeElsewhere => match &volumes.moves(pod, node)[..] {
+        Refusal::VolumeElsewhere => match &volumes.volume_move_commands(pod, node)[..] {
             [] => "use a volume that is accessible from this node".into(),
             commands => format!("move the data there ({})", commands.join("; ")),
         },
@@ -332,26 +365,33 @@ fn change(refusal: &Refusal, pod: &PodInfo, node: &NodeInfo, volumes: &Volumes) 
     }
 }
 
-fn short_of(resource: &str, pod: &PodInfo, node: &NodeInfo) -> String {
-    let amount = |number: i64| match resource {
-        "cpu" => Quantity::from_millis(number),
-        "memory" | "ephemeral-storage" => Quantity::from_bytes(number),
-        _ => Quantity::from_units(number),
+fn fix_for_resource_shortage(resource: &str, pod: &PodInfo, node: &NodeInfo) -> String {
+    let to_quantity = |amount: i64| match resource {
+        "cpu" => Quantity::from_millis(amount),
+        "memory" | "ephemeral-storage" => Quantity::from_bytes(amount),
+        _ => Quantity::from_units(amount),
     };
-    let mut change = String::new();
-    each_request(&pod.requests, node, |name, wants, has, used| {
-        let free = has.saturating_sub(used).max(0);
+
+    let mut fix = String::new();
+    for_each_request(&pod.requests, node, |name, requested, allocatable, used| {
         if name != resource {
-        } else if wants > has {
-            let has = amount(has);
-            change = format!("request at most {has} {name} instead of {}", amount(wants));
+            return;
+        }
+        if requested > allocatable {
+            // The pod would not fit even if the node were empty.
+            let allocatable = to_quantity(allocatable);
+            fix = format!(
+                "request at most {allocatable} {name} instead of {}",
+                to_quantity(requested)
+            );
         } else {
-            let more = amount(wants.saturating_sub(free));
-            let free = amount(free);
-            change = format!("free {more} {name}, or request at most {free}");
+            let free_amount = allocatable.saturating_sub(used).max(0);
+            let missing = to_quantity(requested.saturating_sub(free_amount));
+            let free = to_quantity(free_amount);
+            fix = format!("free {missing} {name}, or request at most {free}");
         }
     });
-    change
+    fix
 }
 
 #[cfg(test)]
@@ -361,6 +401,9 @@ mod tests {
     #[test]
     fn pods_of_other_namespaces_are_only_counted() {
         let pods = [("hidden", "payroll"), ("mine", "web"), ("other", "db")];
-        assert_eq!(visible_names("mine", pods.into_iter()), ["mine/web", "2 in other namespaces"]);
+        assert_eq!(
+            visible_pod_names("mine", pods.into_iter()),
+            ["mine/web", "2 in other namespaces"]
+        );
     }
 }

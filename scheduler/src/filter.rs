@@ -11,6 +11,7 @@
 //! a row in the tests below.
 
 use std::borrow::Cow;
+use std::collections::BTreeMap;
 use std::fmt;
 
 use k8s_openapi::api::core::v1::Taint;
@@ -23,7 +24,7 @@ use crate::resources::Resources;
 
 /// The rules that compare a pod with a node, in upstream's order.
 const RULES: [fn(&PodInfo, &NodeInfo) -> Option<Refusal>; 5] =
-    [cordoned, named, tainted, node_affinity, port_taken];
+    [check_cordon, check_node_name, check_taints, check_node_affinity, check_host_ports];
 
 /// Taint that `kubectl cordon` implies.
 const UNSCHEDULABLE_TAINT: &str = "node.kubernetes.io/unschedulable";
@@ -155,7 +156,7 @@ impl Refusal {
     }
 
     /// Whether the node and its pods alone decide about it.
-    pub(crate) fn is_local(&self) -> bool {
+    pub(crate) fn is_node_local(&self) -> bool {
         match self {
             _ if *self == TOO_MANY_VOLUMES || *self == NO_CAPACITY => false,
             Self::Cordoned
@@ -187,115 +188,158 @@ pub fn filter(pod: &PodInfo, node: &NodeInfo) -> Vec<Refusal> {
             return vec![refusal];
         }
     }
-    short_of(pod, node)
+    check_free_resources(pod, node)
 }
 
 /// Whether `node` refuses the pod, whatever other pods it has.
-pub(crate) fn rules_out(pod: &PodInfo, node: &NodeInfo) -> bool {
-    !filter(pod, node).iter().all(Refusal::yields_to_preemption)
+pub(crate) fn refuses_despite_preemption(pod: &PodInfo, node: &NodeInfo) -> bool {
+    let refusals = filter(pod, node);
+    refusals.iter().any(|refusal| !refusal.yields_to_preemption())
 }
 
 /// Whether `node` lacks CPU or memory for the pod even without its pod `other`.
-pub(crate) fn is_full_without(pod: &PodInfo, node: &NodeInfo, other: &PodInfo) -> bool {
-    let lacks = |amount: fn(&Resources) -> i64| {
-        let used = amount(&node.requested).saturating_sub(amount(&other.requests));
-        amount(&pod.requests) > amount(&node.properties.allocatable).saturating_sub(used).max(0)
+pub(crate) fn lacks_room_even_without(pod: &PodInfo, node: &NodeInfo, other: &PodInfo) -> bool {
+    // `amount_of` selects one resource, such as CPU, from a set of resources.
+    let has_too_little = |amount_of: fn(&Resources) -> i64| {
+        let used = amount_of(&node.requested).saturating_sub(amount_of(&other.requests));
+        let free = amount_of(&node.properties.allocatable).saturating_sub(used).max(0);
+        amount_of(&pod.requests) > free
     };
-    // A built-in daemon may share the room of its predecessor.
-    (lacks(|all| all.cpu_milli) || lacks(|all| all.memory_bytes))
-        && built_in_daemon(&pod.namespace, &pod.spec).is_none()
+    let lacks_room = has_too_little(|resources| resources.cpu_milli)
+        || has_too_little(|resources| resources.memory_bytes);
+
+    // A pod of Skiff's gateway or mesh may share the room of the pod that it replaces.
+    lacks_room && built_in_daemon(&pod.namespace, &pod.spec).is_none()
 }
 
 /// All refusals of `node`, for people who want to know what has to change.
 pub fn every_refusal(pod: &PodInfo, node: &NodeInfo) -> Vec<Refusal> {
-    RULES.into_iter().filter_map(|rule| rule(pod, node)).chain(short_of(pod, node)).collect()
+    let mut refusals = Vec::new();
+    for rule in RULES {
+        if let Some(refusal) = rule(pod, node) {
+            refusals.push(refusal);
+        }
+    }
+    refusals.extend(check_free_resources(pod, node));
+    refusals
 }
 
-fn cordoned(pod: &PodInfo, node: &NodeInfo) -> Option<Refusal> {
+fn check_cordon(pod: &PodInfo, node: &NodeInfo) -> Option<Refusal> {
     let tolerations = pod.spec.tolerations.as_deref().unwrap_or_default();
-    let refused = node.properties.unschedulable && !is_tolerated(tolerations, &cordon_taint());
-    refused.then_some(Refusal::Cordoned)
+    let is_refused = node.properties.unschedulable && !is_tolerated(tolerations, &cordon_taint());
+    is_refused.then_some(Refusal::Cordoned)
 }
 
-fn named(pod: &PodInfo, node: &NodeInfo) -> Option<Refusal> {
-    let refused = pod.node.as_ref().is_some_and(|name| name != node.name());
-    refused.then_some(Refusal::NodeName)
+fn check_node_name(pod: &PodInfo, node: &NodeInfo) -> Option<Refusal> {
+    let wants_other_node = pod.node.as_ref().is_some_and(|name| name != node.name());
+    wants_other_node.then_some(Refusal::NodeName)
 }
 
-fn tainted(pod: &PodInfo, node: &NodeInfo) -> Option<Refusal> {
+fn check_taints(pod: &PodInfo, node: &NodeInfo) -> Option<Refusal> {
     let tolerations = pod.spec.tolerations.as_deref().unwrap_or_default();
     let taints = &node.properties.taints;
-    let taint = untolerated(tolerations, taints, |effect| effect != "PreferNoSchedule")?;
+    // A taint with the effect `PreferNoSchedule` only lowers the node's score.
+    let is_blocking_effect = |effect: &str| effect != "PreferNoSchedule";
+    let taint = untolerated(tolerations, taints, is_blocking_effect)?;
+
     Some(Refusal::Taint { key: taint.key.clone(), value: taint.value.clone().unwrap_or_default() })
 }
 
-fn node_affinity(pod: &PodInfo, node: &NodeInfo) -> Option<Refusal> {
-    (!node.view().suits(&pod.spec)).then_some(Refusal::NodeAffinity)
+fn check_node_affinity(pod: &PodInfo, node: &NodeInfo) -> Option<Refusal> {
+    let node_matches = node.view().suits(&pod.spec);
+    if node_matches { None } else { Some(Refusal::NodeAffinity) }
 }
 
-fn port_taken(pod: &PodInfo, node: &NodeInfo) -> Option<Refusal> {
+fn check_host_ports(pod: &PodInfo, node: &NodeInfo) -> Option<Refusal> {
     let ports = HostPorts::of(&pod.spec);
-    let taken = !ports.is_empty() && node.pods.iter().any(|other| ports.clash_with(&other.spec));
-    taken.then_some(Refusal::HostPort)
+    if ports.is_empty() {
+        return None;
+    }
+
+    let is_port_taken = node.pods.iter().any(|other| ports.clash_with(&other.spec));
+    is_port_taken.then_some(Refusal::HostPort)
 }
 
 /// Checks the node's free resources. Zero requests fit on an overcommitted
 /// node. [`is_full_without`] must have the same exceptions, or preemption skips the best node.
-fn short_of(pod: &PodInfo, node: &NodeInfo) -> Vec<Refusal> {
-    let mut short = Vec::new();
-    if takes_over(pod, node) {
-        return short;
+fn check_free_resources(pod: &PodInfo, node: &NodeInfo) -> Vec<Refusal> {
+    let mut refusals = Vec::new();
+    if shares_room_with_predecessor(pod, node) {
+        return refusals;
     }
+
     if node.pods.len() >= node.properties.max_pods {
-        short.push(Refusal::TooManyPods);
+        refusals.push(Refusal::TooManyPods);
     }
-    each_request(&pod.requests, node, |name, wants, has, used| {
-        if wants > has {
-            short.push(Refusal::TooSmall(shared(name)));
-        } else if wants > has.saturating_sub(used) {
-            short.push(Refusal::Insufficient(shared(name)));
+
+    for_each_request(&pod.requests, node, |name, requested, allocatable, used| {
+        let free = allocatable.saturating_sub(used);
+        if requested > allocatable {
+            refusals.push(Refusal::TooSmall(owned_resource_name(name)));
+        } else if requested > free {
+            refusals.push(Refusal::Insufficient(owned_resource_name(name)));
         }
     });
-    short
+    refusals
 }
 
 /// Whether the pod shares the room of its predecessor, see [`built_in_daemon`].
-fn takes_over(pod: &PodInfo, node: &NodeInfo) -> bool {
-    let daemon = built_in_daemon(&pod.namespace, &pod.spec);
-    daemon.is_some()
-        && node.pods.iter().any(|other| {
-            built_in_daemon(&other.namespace, &other.spec) == daemon
-                && other.requests == pod.requests
-        })
+fn shares_room_with_predecessor(pod: &PodInfo, node: &NodeInfo) -> bool {
+    let Some(daemon) = built_in_daemon(&pod.namespace, &pod.spec) else { return false };
+
+    node.pods.iter().any(|other| {
+        let is_same_daemon = built_in_daemon(&other.namespace, &other.spec) == Some(daemon);
+        is_same_daemon && other.requests == pod.requests
+    })
 }
 
 /// The name of a resource. The common ones need no copy for each of thousands of nodes.
-fn shared(name: &str) -> Cow<'static, str> {
-    let common = ["cpu", "memory"].into_iter().find(|common| *common == name);
-    common.map_or_else(|| name.to_owned().into(), Cow::Borrowed)
+fn owned_resource_name(name: &str) -> Cow<'static, str> {
+    match name {
+        "cpu" => Cow::Borrowed("cpu"),
+        "memory" => Cow::Borrowed("memory"),
+        _ => Cow::Owned(name.to_owned()),
+    }
 }
 
 /// Calls `check` for each requested resource with its name, the request, and the
 /// node's allocatable and used amounts.
-pub(crate) fn each_request(
-    wants: &Resources,
+pub(crate) fn for_each_request(
+    requests: &Resources,
     node: &NodeInfo,
-    mut check: impl FnMut(&str, i64, i64, i64),
+    mut visit: impl FnMut(&str, i64, i64, i64),
 ) {
-    let has = &node.properties.allocatable;
-    let used = &node.requested;
-    let mut each = |name: &str, wants: i64, has: i64, used: i64| {
-        if wants > 0 {
-            check(name, wants, has, used);
+    let mut visit_if_requested = |name: &str, requested: i64, allocatable: i64, used: i64| {
+        if requested > 0 {
+            visit(name, requested, allocatable, used);
         }
     };
-    each("cpu", wants.cpu_milli, has.cpu_milli, used.cpu_milli);
-    each("memory", wants.memory_bytes, has.memory_bytes, used.memory_bytes);
-    each("ephemeral-storage", wants.storage_bytes, has.storage_bytes, used.storage_bytes);
-    for (name, amount) in &wants.extended {
-        let of =
-            |list: &std::collections::BTreeMap<String, i64>| list.get(name).copied().unwrap_or(0);
-        each(name, *amount, of(&has.extended), of(&used.extended));
+    let allocatable = &node.properties.allocatable;
+    let used = &node.requested;
+
+    visit_if_requested("cpu", requests.cpu_milli, allocatable.cpu_milli, used.cpu_milli);
+    visit_if_requested(
+        "memory",
+        requests.memory_bytes,
+        allocatable.memory_bytes,
+        used.memory_bytes,
+    );
+    visit_if_requested(
+        "ephemeral-storage",
+        requests.storage_bytes,
+        allocatable.storage_bytes,
+        used.storage_bytes,
+    );
+
+    // Extended resources, such as GPUs, count as zero on a node that does not list them.
+    for (name, requested) in &requests.extended {
+        let amount_in = |amounts: &BTreeMap<String, i64>| amounts.get(name).copied().unwrap_or(0);
+        visit_if_requested(
+            name,
+            *requested,
+            amount_in(&allocatable.extended),
+            amount_in(&used.extended),
+        );
     }
 }
 
@@ -309,17 +353,17 @@ mod tests {
 
     use super::*;
     use crate::place::place;
-    use crate::testing::{cluster, cpu, labelled, pod};
+    use crate::testing::{cluster, pod, pod_with_labels, spec_requesting_cpu};
 
     #[test]
     fn filters_name_their_reason() {
-        let near = |topology: &str, kind: &str| {
+        let affinity_to_db = |topology: &str, kind: &str| {
             json!({"affinity": {kind: {"requiredDuringSchedulingIgnoredDuringExecution": [
                 {"labelSelector": {"matchLabels": {"app": "db"}}, "topologyKey": topology}]}}})
         };
-        let db = || labelled("db", json!({"app": "db"}), json!({}));
-        let guard = || {
-            labelled(
+        let db = || pod_with_labels("db", json!({"app": "db"}), json!({}));
+        let pod_that_repels_web = || {
+            pod_with_labels(
                 "guard",
                 json!({"app": "guard"}),
                 json!({"affinity": {"podAntiAffinity": {
@@ -332,12 +376,12 @@ mod tests {
         type Case =
             (&'static str, Value, Value, Vec<(PodInfo, &'static str)>, Result<(), &'static str>);
         let cases: Vec<Case> = vec![
-            ("exact fit", cpu("4"), json!({}), vec![], Ok(())),
+            ("exact fit", spec_requesting_cpu("4"), json!({}), vec![], Ok(())),
             (
                 "no request on an overfull node",
                 json!({}),
                 json!({}),
-                vec![(pod("o", cpu("5")), "n")],
+                vec![(pod("o", spec_requesting_cpu("5")), "n")],
                 Ok(()),
             ),
             ("names this node", json!({"nodeName": "n"}), json!({}), vec![], Ok(())),
@@ -348,12 +392,18 @@ mod tests {
                 vec![],
                 Err("node(s) didn't match the requested node name"),
             ),
-            ("one milli short", cpu("4001m"), json!({}), vec![], Err("Insufficient cpu")),
+            (
+                "one milli short",
+                spec_requesting_cpu("4001m"),
+                json!({}),
+                vec![],
+                Err("Insufficient cpu"),
+            ),
             (
                 "taken by another",
-                cpu("2"),
+                spec_requesting_cpu("2"),
                 json!({}),
-                vec![(pod("o", cpu("2001m")), "n")],
+                vec![(pod("o", spec_requesting_cpu("2001m")), "n")],
                 Err("Insufficient cpu"),
             ),
             (
@@ -435,21 +485,21 @@ mod tests {
             ),
             (
                 "no pod for the affinity",
-                near("kubernetes.io/hostname", "podAffinity"),
+                affinity_to_db("kubernetes.io/hostname", "podAffinity"),
                 json!({}),
                 vec![],
                 Err("node(s) didn't match pod affinity rules"),
             ),
             (
                 "a pod for the affinity",
-                near("kubernetes.io/hostname", "podAffinity"),
+                affinity_to_db("kubernetes.io/hostname", "podAffinity"),
                 json!({}),
                 vec![(db(), "n")],
                 Ok(()),
             ),
             (
                 "a pod against the anti-affinity",
-                near("kubernetes.io/hostname", "podAntiAffinity"),
+                affinity_to_db("kubernetes.io/hostname", "podAntiAffinity"),
                 json!({}),
                 vec![(db(), "n")],
                 Err("node(s) didn't match pod anti-affinity rules"),
@@ -458,7 +508,7 @@ mod tests {
                 "against another pod's anti-affinity",
                 json!({}),
                 json!({}),
-                vec![(guard(), "n")],
+                vec![(pod_that_repels_web(), "n")],
                 Err("node(s) didn't satisfy existing pods anti-affinity rules"),
             ),
             (
@@ -472,12 +522,12 @@ mod tests {
             ),
         ];
         for (name, spec, patch, bound, expected) in cases {
-            let got = place(&pod("p", spec), &cluster(&[("n", patch)], bound));
+            let result = place(&pod("p", spec), &cluster(&[("n", patch)], bound));
             let expected = match expected {
                 Ok(()) => Ok("n".to_owned()),
                 Err(reason) => Err(format!("0/1 nodes are available: 1 {reason}.")),
             };
-            assert_eq!(got.map_err(|refused| refused.to_string()), expected, "{name}");
+            assert_eq!(result.map_err(|refused| refused.to_string()), expected, "{name}");
         }
     }
 
@@ -488,7 +538,11 @@ mod tests {
             (TOO_MANY_VOLUMES, "NodeVolumeLimits", false),
             (NO_CAPACITY, "VolumeBinding", false),
         ] {
-            assert_eq!((refusal.plugin(), refusal.is_local()), (plugin, is_local), "{refusal}");
+            assert_eq!(
+                (refusal.plugin(), refusal.is_node_local()),
+                (plugin, is_local),
+                "{refusal}"
+            );
         }
     }
 }

@@ -14,15 +14,15 @@ use crate::SCHEDULER_NAME;
 static METRICS: LazyLock<prometheus::Result<Metrics>> = LazyLock::new(Metrics::register);
 
 /// Records an attempt with the result `scheduled` or `unschedulable`.
-pub(crate) fn attempt(result: &str, took: Duration) {
+pub(crate) fn record_attempt(result: &str, duration: Duration) {
     let Ok(metrics) = &*METRICS else { return };
     metrics.attempts.with_label_values(&[SCHEDULER_NAME, result]).inc();
-    metrics.durations.with_label_values(&[SCHEDULER_NAME, result]).observe(took.as_secs_f64());
-    metrics.algorithm.observe(took.as_secs_f64());
+    metrics.durations.with_label_values(&[SCHEDULER_NAME, result]).observe(duration.as_secs_f64());
+    metrics.algorithm.observe(duration.as_secs_f64());
 }
 
 /// Records a search for victims, and their number if it succeeded.
-pub(crate) fn preemption(victims: Option<usize>) {
+pub(crate) fn record_preemption(victims: Option<usize>) {
     let Ok(metrics) = &*METRICS else { return };
     metrics.preemptions.inc();
     if let Some(victims) = victims {
@@ -31,10 +31,10 @@ pub(crate) fn preemption(victims: Option<usize>) {
 }
 
 /// Sets the number of pending pods in each named queue.
-pub(crate) fn pending(lengths: [(&str, usize); 3]) {
+pub(crate) fn set_pending_pod_counts(lengths: [(&str, usize); 3]) {
     let Ok(metrics) = &*METRICS else { return };
-    for (queue, number) in lengths {
-        metrics.pending.with_label_values(&[queue]).set(number.try_into().unwrap_or(i64::MAX));
+    for (queue, pod_count) in lengths {
+        metrics.pending.with_label_values(&[queue]).set(pod_count.try_into().unwrap_or(i64::MAX));
     }
 }
 

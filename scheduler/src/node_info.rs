@@ -30,27 +30,27 @@ pub struct Properties {
 }
 
 impl Properties {
-    pub(crate) fn of(node: &Node) -> Self {
+    pub(crate) fn from_node(node: &Node) -> Self {
         let spec = node.spec.clone().unwrap_or_default();
+
+        // If the node reports no allocatable resources, pods may use the node's whole capacity.
         let status = node.status.as_ref();
         let allocatable =
             status.and_then(|status| status.allocatable.as_ref().or(status.capacity.as_ref()));
-        let mut images = HashMap::new();
-        for image in status.and_then(|status| status.images.as_ref()).into_iter().flatten() {
-            for name in image.names.iter().flatten() {
-                images.insert(name.clone(), image.size_bytes.unwrap_or(0));
-            }
-        }
+
+        // The maximum number of pods is listed like a resource, under the name `pods`.
+        let pod_limit = allocatable.and_then(|resources| resources.get("pods"));
+        let pod_limit = pod_limit.and_then(|amount| amount.0.parse::<Quantity>().ok());
+        let max_pods = pod_limit.and_then(|amount| usize::try_from(amount.units()).ok());
+
         Self {
             name: node.metadata.name.clone().unwrap_or_default(),
             labels: node.metadata.labels.clone().unwrap_or_default(),
             taints: spec.taints.unwrap_or_default(),
             unschedulable: spec.unschedulable.unwrap_or(false),
-            max_pods: (allocatable.and_then(|list| list.get("pods")))
-                .and_then(|amount| amount.0.parse::<Quantity>().ok())
-                .map_or(0, |amount| usize::try_from(amount.units()).unwrap_or(0)),
+            max_pods: max_pods.unwrap_or(0),
             allocatable: allocatable.map(Resources::from_list).unwrap_or_default(),
-            images,
+            images: image_sizes(node),
         }
     }
 
@@ -62,6 +62,20 @@ impl Properties {
             && self.allocatable == other.allocatable
             && self.max_pods == other.max_pods
     }
+}
+
+/// Returns the size in bytes of each container image on `node`, by image name. An image with
+/// several names has an entry for each name.
+fn image_sizes(node: &Node) -> HashMap<String, i64> {
+    let images = node.status.as_ref().and_then(|status| status.images.as_deref());
+
+    let mut sizes = HashMap::new();
+    for image in images.unwrap_or_default() {
+        for name in image.names.iter().flatten() {
+            sizes.insert(name.clone(), image.size_bytes.unwrap_or(0));
+        }
+    }
+    sizes
 }
 
 /// A node with its pods. A clone is cheap: a simulated node, without the victims
@@ -99,8 +113,11 @@ impl NodeInfo {
     /// Adds a pod.
     pub fn add(&mut self, pod: Arc<PodInfo>) {
         self.requested.add(&pod.requests);
-        let (cpu, memory) = pod.nominal();
-        self.nominal = (self.nominal.0.saturating_add(cpu), self.nominal.1.saturating_add(memory));
+
+        let (pod_cpu, pod_memory) = pod.requests_for_scoring();
+        let (used_cpu, used_memory) = self.nominal;
+        self.nominal = (used_cpu.saturating_add(pod_cpu), used_memory.saturating_add(pod_memory));
+
         self.pods.push(pod);
     }
 
@@ -109,38 +126,48 @@ impl NodeInfo {
         // A preemption often removes the pod that it has just added.
         let Some(index) = self.pods.iter().rposition(|pod| pod.uid == uid) else { return false };
         let pod = self.pods.swap_remove(index);
-        self.release(&pod);
+        self.subtract_requests(&pod);
         true
     }
 
     /// Subtracts the resources of a pod that is gone.
-    fn release(&mut self, pod: &PodInfo) {
+    fn subtract_requests(&mut self, pod: &PodInfo) {
         self.requested.subtract(&pod.requests);
-        let (cpu, memory) = pod.nominal();
-        self.nominal = (self.nominal.0 - cpu, self.nominal.1 - memory);
+
+        let (pod_cpu, pod_memory) = pod.requests_for_scoring();
+        let (used_cpu, used_memory) = self.nominal;
+        self.nominal = (used_cpu - pod_cpu, used_memory - pod_memory);
     }
 
     /// The node without the pods that `goes` selects, and these pods.
-    pub fn without(&self, goes: impl Fn(&PodInfo) -> bool) -> (Self, Vec<Arc<PodInfo>>) {
-        let (gone, stay): (Vec<_>, Vec<_>) = self.pods.iter().cloned().partition(|pod| goes(pod));
-        let mut rest = Self {
+    pub fn without(&self, should_remove: impl Fn(&PodInfo) -> bool) -> (Self, Vec<Arc<PodInfo>>) {
+        let (removed, remaining): (Vec<_>, Vec<_>) =
+            self.pods.iter().cloned().partition(|pod| should_remove(pod));
+
+        let mut node = Self {
             properties: self.properties.clone(),
             nominees: self.nominees.clone(),
             requested: self.requested.clone(),
             nominal: self.nominal,
-            pods: stay,
+            pods: remaining,
         };
-        gone.iter().for_each(|pod| rest.release(pod));
-        (rest, gone)
+        for pod in &removed {
+            node.subtract_requests(pod);
+        }
+        (node, removed)
     }
 
     /// The node as a pod of this priority must see it: with the nominees that it
     /// may not displace. `None` if there are none.
     pub fn with_nominees(&self, priority: i32) -> Option<Self> {
-        let mut kept = self.nominees.iter().filter(|pod| pod.priority >= priority).peekable();
-        kept.peek()?;
-        let mut node = self.clone();
-        kept.for_each(|pod| node.add(pod.clone()));
-        Some(node)
+        let mut simulated_node: Option<Self> = None;
+        for nominee in &self.nominees {
+            if nominee.priority >= priority {
+                // Most nodes have no nominees, so the node is copied only when it has to change.
+                let node = simulated_node.get_or_insert_with(|| self.clone());
+                node.add(nominee.clone());
+            }
+        }
+        simulated_node
     }
 }

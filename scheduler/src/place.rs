@@ -13,14 +13,14 @@ use crate::assessment::Assessment;
 use crate::cluster::{Cluster, PodInfo};
 use crate::filter::Refusal;
 use crate::sampling::Candidates;
-use crate::score::{RULES, points, total};
+use crate::score::{RULES, points_by_rule, weighted_total};
 use crate::volumes::Wants;
 
 /// Number of assessments that are kept for later pods. One takes about 60 bytes
 /// per node, more with rules about other pods.
-const KEPT: usize = 8;
+const MAX_CACHED_ASSESSMENTS: usize = 8;
 /// Number of nodes in a [`Placement`]'s ranking.
-const RANKED: usize = 5;
+const MAX_RANKED_NODES: usize = 5;
 
 /// No node fits, with the reasons.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -38,11 +38,11 @@ pub struct Unschedulable {
 impl Unschedulable {
     /// Upstream's message: `0/3 nodes are available: 1 Insufficient cpu, 2 ….` `note` goes
     /// between the reasons and the result of preemption.
-    pub(crate) fn message(&self, note: &str) -> String {
+    pub(crate) fn message_with_note(&self, note: &str) -> String {
         let reasons = match &self.problem {
             Some(problem) => format!("0/{} nodes are available: {problem}.", self.nodes),
             None if self.nodes == 0 => return format!("no nodes available to schedule pods{note}"),
-            None => counted(self.nodes, &self.refusals),
+            None => no_nodes_available_message(self.nodes, &self.refusals),
         };
         match &self.preemption {
             Some(preemption) => format!("{reasons}{note}{PREEMPTION} {preemption}"),
@@ -53,24 +53,26 @@ impl Unschedulable {
 
 impl std::fmt::Display for Unschedulable {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(&self.message(""))
+        f.write_str(&self.message_with_note(""))
     }
 }
 
 /// Upstream's sentence about `nodes` that are all refused, with the number of nodes
 /// by reason.
-pub(crate) fn counted<'a>(
-    nodes: usize,
+pub(crate) fn no_nodes_available_message<'a>(
+    node_count: usize,
     reasons: impl IntoIterator<Item = (impl ToString, &'a usize)>,
 ) -> String {
-    let mut counts: HashMap<String, usize> = HashMap::new();
+    // Different refusals can have the same text, so add up the counts by text.
+    let mut counts_by_text: HashMap<String, usize> = HashMap::new();
     for (reason, count) in reasons {
-        *counts.entry(reason.to_string()).or_default() += count;
+        *counts_by_text.entry(reason.to_string()).or_default() += count;
     }
-    let mut reasons: Vec<String> =
-        counts.iter().map(|(reason, count)| format!("{count} {reason}")).collect();
-    reasons.sort();
-    format!("0/{nodes} nodes are available: {}.", reasons.join(", "))
+
+    let mut phrases: Vec<String> =
+        counts_by_text.iter().map(|(reason, count)| format!("{count} {reason}")).collect();
+    phrases.sort();
+    format!("0/{node_count} nodes are available: {}.", phrases.join(", "))
 }
 
 /// The chosen node, and what it was compared with.
@@ -103,10 +105,11 @@ pub struct Ranked {
 /// alike.
 #[derive(Debug, Default)]
 pub struct Placer {
-    /// The most recently used one comes first.
-    known: VecDeque<Assessment>,
-    /// Indexes of the nodes that fit. Kept for its memory.
-    fits: Vec<usize>,
+    /// The cached assessments. The most recently used assessment comes first.
+    assessments: VecDeque<Assessment>,
+    /// The indexes of the nodes on which the current pod fits. The list is a field only so that
+    /// all decisions can reuse its allocation.
+    fitting_nodes: Vec<usize>,
 }
 
 impl Placer {
@@ -118,156 +121,256 @@ impl Placer {
         nominated: Option<&str>,
         cluster: &Cluster,
     ) -> Result<Placement, Unschedulable> {
-        let nodes = cluster.nodes().len();
-        let unschedulable =
-            |refusals, problem| Unschedulable { nodes, refusals, problem, preemption: None };
-
-        // Prepare: find what the pod asks of a node, with its volumes and the other pods.
-        let wants = cluster.wants(pod);
-        let wants =
-            wants.map_err(|problem| unschedulable(BTreeMap::new(), Some(problem.to_string())))?;
-        let search = Search::new(assess(&mut self.known, pod, cluster), wants, cluster);
-
-        // Candidates: the nominated node, or else all nodes or a sample of them.
-        let nominated = nominated.and_then(|name| cluster.position(name).ok());
-        let mut candidates = match nominated.filter(|index| search.fits(*index)) {
-            Some(index) => Candidates::only(index),
-            None if search.assessment.has_preferences() => Candidates::all(nodes),
-            None => Candidates::sample(nodes, cluster.version()),
+        let node_count = cluster.nodes().len();
+        let unschedulable = |refusals, problem| Unschedulable {
+            nodes: node_count,
+            refusals,
+            problem,
+            preemption: None,
         };
+
+        // Prepare: find out what the pod, its claims and the other pods require of a node.
+        let claim_requirements = match cluster.claim_requirements(pod) {
+            Ok(requirements) => requirements,
+            Err(problem) => return Err(unschedulable(BTreeMap::new(), Some(problem.to_string()))),
+        };
+        let assessment = find_or_create_assessment(&mut self.assessments, pod, cluster);
+        let search = NodeSearch::new(assessment, claim_requirements, cluster);
+
+        // Candidates: take the nominated node, or else all nodes or a sample of the nodes.
+        let mut candidates = search.choose_candidates(nominated);
 
         // Filter: keep the candidates that meet every requirement of the pod.
-        let refusals = search.filter(&mut candidates, &mut self.fits);
+        let refusals = search.filter_candidates(&mut candidates, &mut self.fitting_nodes);
 
-        // Score: rank those by the preferences, and take the best.
-        let ranking = search.score(&self.fits);
+        // Score: rank the remaining nodes by the preferences, and take the best node.
+        let ranking = search.rank_by_score(&self.fitting_nodes);
         let Some(best) = ranking.first() else {
-            return Err(unschedulable(refusals.finish(), None));
+            return Err(unschedulable(refusals.into_counts(), None));
         };
-        let fitting = self.fits.len();
-        let ended_early = candidates.has_enough();
-        Ok(Placement { node: best.node.clone(), nodes, fitting, ended_early, ranking })
+
+        Ok(Placement {
+            node: best.node.clone(),
+            nodes: node_count,
+            fitting: self.fitting_nodes.len(),
+            ended_early: candidates.has_enough_fitting_nodes(),
+            ranking,
+        })
     }
 
     /// The assessment for `pod`, up to date.
-    pub(crate) fn assess(&mut self, pod: &Arc<PodInfo>, cluster: &Cluster) -> &mut Assessment {
-        assess(&mut self.known, pod, cluster)
+    pub(crate) fn assessment_for(
+        &mut self,
+        pod: &Arc<PodInfo>,
+        cluster: &Cluster,
+    ) -> &mut Assessment {
+        find_or_create_assessment(&mut self.assessments, pod, cluster)
     }
 }
 
 /// Brings the assessment for `pod` to the front of the `known` ones.
-fn assess<'a>(
-    known: &'a mut VecDeque<Assessment>,
+fn find_or_create_assessment<'a>(
+    cache: &'a mut VecDeque<Assessment>,
     pod: &Arc<PodInfo>,
     cluster: &Cluster,
 ) -> &'a mut Assessment {
-    let found = known.iter().position(|known| known.serves(pod, cluster));
-    let found = found.and_then(|index| known.remove(index));
-    let mut assessment = found.unwrap_or_else(|| Assessment::new(pod.clone(), cluster));
-    assessment.refresh(cluster);
-    known.push_front(assessment);
-    known.truncate(KEPT);
-    &mut known[0]
+    // Reuse the assessment of an earlier pod with the same requirements, if there is one.
+    let index = cache.iter().position(|assessment| assessment.is_reusable_for(pod, cluster));
+    let cached = index.and_then(|index| cache.remove(index));
+    let mut assessment = cached.unwrap_or_else(|| Assessment::new(pod.clone(), cluster));
+
+    // Check again the nodes that have changed since the assessment was last used.
+    assessment.reassess_changed_nodes(cluster);
+
+    // Put the assessment first. If the cache is full, drop the least recently used assessment.
+    cache.push_front(assessment);
+    cache.truncate(MAX_CACHED_ASSESSMENTS);
+    &mut cache[0]
 }
 
 /// The rules of one pod, applied to nodes by their indexes.
-struct Search<'a> {
+struct NodeSearch<'a> {
+    /// The cached results of checking the nodes for the pod.
     assessment: &'a Assessment,
-    minimums: Vec<i64>,
-    wants: Wants<'a>,
+    /// For each required topology spread constraint, the lowest number of matching pods in any
+    /// topology domain.
+    spread_minimums: Vec<i64>,
+    /// The conditions that a node must meet so that the pod can use its claims there.
+    claim_requirements: Wants<'a>,
     cluster: &'a Cluster,
 }
 
-impl<'a> Search<'a> {
-    fn new(assessment: &'a Assessment, wants: Wants<'a>, cluster: &'a Cluster) -> Self {
-        Self { assessment, minimums: assessment.minimums(), wants, cluster }
+impl<'a> NodeSearch<'a> {
+    fn new(
+        assessment: &'a Assessment,
+        claim_requirements: Wants<'a>,
+        cluster: &'a Cluster,
+    ) -> Self {
+        let spread_minimums = assessment.global_minimums();
+        Self { assessment, spread_minimums, claim_requirements, cluster }
     }
 
-    fn fits(&self, index: usize) -> bool {
-        self.assessment.local(index, self.cluster).refusals.is_empty() && self.check(index).is_ok()
-    }
-
-    /// Checks the requirements that the node alone does not decide: volumes and other pods.
-    #[inline]
-    fn check(&self, index: usize) -> Result<(), Refusal> {
-        if !self.wants.is_empty() {
-            self.cluster.volumes().filter(&self.wants, &self.cluster.nodes()[index])?;
+    /// Chooses the nodes that the search will check.
+    fn choose_candidates(&self, nominated_node: Option<&str>) -> Candidates {
+        // A preemption has made room on the nominated node, so use that node if the pod fits.
+        if let Some(name) = nominated_node
+            && let Ok(index) = self.cluster.node_index(name)
+            && self.pod_fits_on(index)
+        {
+            return Candidates::only(index);
         }
-        self.assessment.check(index, &self.minimums)
+
+        // A sample could miss the nodes that the pod prefers.
+        let node_count = self.cluster.nodes().len();
+        if self.assessment.has_preferences() {
+            return Candidates::all(node_count);
+        }
+
+        Candidates::sample(node_count, self.cluster.version())
     }
 
-    /// Fills `fits` with the candidates that fit. The refusals are complete only if none does.
-    fn filter(&self, candidates: &mut Candidates, fits: &mut Vec<usize>) -> Tally {
-        let mut refusals = Tally::default();
-        fits.clear();
+    /// Returns `true` if the node at `index` meets every requirement of the pod.
+    fn pod_fits_on(&self, index: usize) -> bool {
+        let local_verdict = self.assessment.node_verdict(index, self.cluster);
+        local_verdict.refusals.is_empty() && self.check_volumes_and_other_pods(index).is_ok()
+    }
+
+    /// Checks the requirements that depend on more than the node at `index`: the pod's volumes,
+    /// topology spreading, and pod affinity and anti-affinity.
+    #[inline]
+    fn check_volumes_and_other_pods(&self, index: usize) -> Result<(), Refusal> {
+        if !self.claim_requirements.is_empty() {
+            let node = &self.cluster.nodes()[index];
+            self.cluster.volumes().filter(&self.claim_requirements, node)?;
+        }
+        self.assessment.check_inter_pod_rules(index, &self.spread_minimums)
+    }
+
+    /// Fills `fitting_nodes` with the indexes of the candidates on which the pod fits.
+    ///
+    /// Returns the refusals of the other candidates. Their counts are complete only if no
+    /// candidate fits.
+    fn filter_candidates(
+        &self,
+        candidates: &mut Candidates,
+        fitting_nodes: &mut Vec<usize>,
+    ) -> RefusalCounter {
+        let mut refusals = RefusalCounter::default();
+        fitting_nodes.clear();
+
         while let Some(index) = candidates.next() {
-            let local = self.assessment.local(index, self.cluster);
-            if !local.refusals.is_empty() {
-                if fits.is_empty() {
-                    local.refusals.iter().for_each(|refusal| refusals.add(refusal));
+            // First apply the node-local rules, whose results the assessment caches.
+            let local_verdict = self.assessment.node_verdict(index, self.cluster);
+            if !local_verdict.refusals.is_empty() {
+                // Refusals are reported only if no node fits, so stop counting once a node fits.
+                if fitting_nodes.is_empty() {
+                    for refusal in &local_verdict.refusals {
+                        refusals.add(refusal);
+                    }
                 }
-            } else if let Err(refusal) = self.check(index) {
+                continue;
+            }
+
+            // Then apply the rules that depend on volumes and on the pods of other nodes.
+            if let Err(refusal) = self.check_volumes_and_other_pods(index) {
                 refusals.add(&refusal);
-            } else {
-                fits.push(index);
-                if !local.points.has_soft_taint() {
-                    candidates.found_one();
-                }
+                continue;
+            }
+
+            // The pod fits. A node with an untolerated `PreferNoSchedule` taint is a poor choice,
+            // so such a node does not bring the search closer to its end.
+            fitting_nodes.push(index);
+            if !local_verdict.points.has_soft_taint() {
+                candidates.count_fitting_node();
             }
         }
         refusals
     }
 
-    /// The best of `fits` in order. Ties go to the first one found, so replaying a decision
-    /// repeats it.
-    fn score(&self, fits: &[usize]) -> Vec<Ranked> {
-        let raw = self.assessment.preferences(fits, self.cluster);
-        let mut best: Vec<(i64, usize, [i64; RULES.len()])> = Vec::with_capacity(RANKED + 1);
-        for (index, points) in fits.iter().zip(points(&raw)) {
-            let score = total(&points);
-            if best.len() < RANKED || best[RANKED - 1].0 < score {
-                let place = best.partition_point(|(other, ..)| *other >= score);
-                best.insert(place, (score, *index, points));
-                best.truncate(RANKED);
+    /// Scores the `fitting_nodes`, and returns the nodes with the highest scores, best first.
+    ///
+    /// If two nodes have the same score, the node that was found first wins. So the same input
+    /// always leads to the same decision.
+    fn rank_by_score(&self, fitting_nodes: &[usize]) -> Vec<Ranked> {
+        let raw_scores = self.assessment.raw_scores(fitting_nodes, self.cluster);
+        let points_of_nodes = points_by_rule(&raw_scores);
+
+        // Keep only the best nodes in a short sorted list, instead of sorting all nodes.
+        let mut best_nodes: Vec<ScoredNode> = Vec::with_capacity(MAX_RANKED_NODES + 1);
+        for (&index, points) in fitting_nodes.iter().zip(points_of_nodes) {
+            let score = weighted_total(&points);
+            let is_list_full = best_nodes.len() >= MAX_RANKED_NODES;
+            if is_list_full && score <= best_nodes[MAX_RANKED_NODES - 1].score {
+                continue;
             }
+
+            let rank = best_nodes.partition_point(|other| other.score >= score);
+            best_nodes.insert(rank, ScoredNode { index, score, points });
+            best_nodes.truncate(MAX_RANKED_NODES);
         }
-        let name = |index: usize| self.cluster.nodes()[index].name().to_owned();
-        let ranked = |(score, index, points)| Ranked { node: name(index), score, points };
-        best.into_iter().map(ranked).collect()
+
+        // Copy the names of only the few nodes that are in the ranking.
+        let with_name = |node: ScoredNode| Ranked {
+            node: self.cluster.nodes()[node.index].name().to_owned(),
+            score: node.score,
+            points: node.points,
+        };
+        best_nodes.into_iter().map(with_name).collect()
     }
+}
+
+/// A node with its score. Unlike [`Ranked`], it identifies the node by index and not by name.
+struct ScoredNode {
+    /// The node's index in the cluster's list of nodes.
+    index: usize,
+    /// The weighted sum of the node's `points`.
+    score: i64,
+    /// The points that each scoring rule gave to the node.
+    points: [i64; RULES.len()],
 }
 
 /// Counts refusals. Neighbours often have the same one.
 #[derive(Default)]
-struct Tally {
+struct RefusalCounter {
+    /// The number of nodes for each refusal, without the nodes of `current_series`.
     counts: BTreeMap<Refusal, usize>,
-    last: Option<(Refusal, usize)>,
+    /// The most recent refusal, and the number of times in a row that it has occurred.
+    current_series: Option<(Refusal, usize)>,
 }
 
-impl Tally {
+impl RefusalCounter {
+    /// Counts one more node that has this `refusal`.
     fn add(&mut self, refusal: &Refusal) {
-        match &mut self.last {
-            Some((last, count)) if last == refusal => *count += 1,
-            last => {
-                if let Some((refusal, count)) = last.replace((refusal.clone(), 1)) {
-                    *self.counts.entry(refusal).or_default() += count;
-                }
-            }
+        if let Some((previous_refusal, count)) = &mut self.current_series
+            && *previous_refusal == *refusal
+        {
+            *count += 1;
+            return;
+        }
+
+        self.finish_series();
+        self.current_series = Some((refusal.clone(), 1));
+    }
+
+    /// Adds the current series of equal refusals to the total counts.
+    fn finish_series(&mut self) {
+        if let Some((refusal, count)) = self.current_series.take() {
+            *self.counts.entry(refusal).or_default() += count;
         }
     }
 
-    fn finish(mut self) -> BTreeMap<Refusal, usize> {
-        if let Some((refusal, count)) = self.last {
-            *self.counts.entry(refusal).or_default() += count;
-        }
+    /// Returns the number of nodes for each refusal.
+    fn into_counts(mut self) -> BTreeMap<Refusal, usize> {
+        self.finish_series();
         self.counts
     }
 }
 
 /// Picks a node for `pod` as [`Placer::place`] does, without keeping anything.
 pub fn place(pod: &PodInfo, cluster: &Cluster) -> Result<String, Unschedulable> {
-    let placement = Placer::default().place(&Arc::new(pod.clone()), None, cluster);
-    placement.map(|placement| placement.node)
+    let pod = Arc::new(pod.clone());
+    let placement = Placer::default().place(&pod, None, cluster)?;
+    Ok(placement.node)
 }
 
 #[cfg(test)]
@@ -275,21 +378,21 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::sampling::ENOUGH;
-    use crate::testing::{cluster, cpu, node, pod};
+    use crate::sampling::ENOUGH_FITTING_NODES;
+    use crate::testing::{cluster, node, pod, spec_requesting_cpu};
 
-    /// A cluster of 2,000 nodes, of which one has the patch `one`.
-    fn large(all: &Value, one: Value) -> Cluster {
+    /// A cluster of 2,000 nodes, of which one has the patch `special_patch`.
+    fn large_cluster(common_patch: &Value, special_patch: Value) -> Cluster {
         let mut cluster = Cluster::default();
         for number in 0..2000 {
-            cluster.upsert_node(&node(&format!("n{number:04}"), all.clone()));
+            cluster.upsert_node(&node(&format!("n{number:04}"), common_patch.clone()));
         }
-        cluster.upsert_node(&node("n1234", one));
+        cluster.upsert_node(&node("n1234", special_patch));
         cluster
     }
 
     /// The nodes of 20 pods with this spec.
-    fn nodes_of(spec: &Value, mut cluster: Cluster) -> Vec<Placement> {
+    fn place_twenty_pods(spec: &Value, mut cluster: Cluster) -> Vec<Placement> {
         let mut placer = Placer::default();
         let place = |number| {
             let pod = pod(&format!("p{number}"), spec.clone());
@@ -302,8 +405,8 @@ mod tests {
 
     #[test]
     fn searches_in_a_large_cluster_end_early_and_begin_everywhere() {
-        let placed = nodes_of(&json!({}), large(&json!({}), json!({})));
-        assert!(placed.iter().all(|placement| placement.fitting == ENOUGH));
+        let placed = place_twenty_pods(&json!({}), large_cluster(&json!({}), json!({})));
+        assert!(placed.iter().all(|placement| placement.fitting == ENOUGH_FITTING_NODES));
         for thousand in ["n0", "n1"] {
             assert!(placed.iter().any(|placement| placement.node.starts_with(thousand)));
         }
@@ -315,20 +418,23 @@ mod tests {
         let term = json!({"matchExpressions": [{"key": "disk", "operator": "Exists"}]});
         let preferring = json!({"affinity": {"nodeAffinity": {
             "preferredDuringSchedulingIgnoredDuringExecution": [{"weight": 1, "preference": term}]}}});
-        for (spec, all, one) in [
+        for (spec, common_patch, special_patch) in [
             (json!({}), tainted("NoSchedule"), json!({})),
             (json!({}), tainted("PreferNoSchedule"), json!({})),
             (preferring, json!({}), json!({"metadata": {"labels": {"disk": "ssd"}}})),
         ] {
-            let placed = nodes_of(&spec, large(&all, one));
-            assert!(placed.iter().all(|placement| placement.node == "n1234"), "{spec} {all}");
+            let placed = place_twenty_pods(&spec, large_cluster(&common_patch, special_patch));
+            assert!(
+                placed.iter().all(|placement| placement.node == "n1234"),
+                "{spec} {common_patch}"
+            );
         }
     }
 
     #[test]
     fn the_message_counts_reasons() {
         let full = json!({"status": {"allocatable": {"cpu": "1", "memory": "1Mi"}}});
-        let mut wants = cpu("2");
+        let mut wants = spec_requesting_cpu("2");
         wants["containers"][0]["resources"]["requests"]["memory"] = json!("1Gi");
         let cluster = cluster(
             &[("a", full.clone()), ("b", full), ("c", json!({"spec": {"unschedulable": true}}))],

@@ -18,7 +18,7 @@ pub(crate) const DISRUPTION_TARGET: &str = "DisruptionTarget";
 pub(crate) const PREEMPTED: &str = "PreemptionByScheduler";
 
 /// Kinds whose pods are spread by default.
-const SPREAD_KINDS: [&str; 3] = ["ReplicaSet", "ReplicationController", "StatefulSet"];
+const SPREAD_OWNER_KINDS: [&str; 3] = ["ReplicaSet", "ReplicationController", "StatefulSet"];
 
 /// Labels of an object.
 pub type Labels = BTreeMap<String, String>;
@@ -65,33 +65,35 @@ impl PodInfo {
     pub fn of(pod: &Pod) -> Option<Self> {
         let spec = pod.spec.as_ref()?;
         let meta = &pod.metadata;
-        let started = pod.status.as_ref().and_then(|status| status.start_time.as_ref());
+        let uid = meta.uid.clone()?;
+        let namespace = meta.namespace.as_deref().unwrap_or_default();
+
+        let spread_owner = controlling_owner(pod)
+            .filter(|owner| SPREAD_OWNER_KINDS.contains(&owner.kind.as_str()));
+        let start_time = pod.status.as_ref().and_then(|status| status.start_time.as_ref());
+
         Some(Self {
-            uid: meta.uid.clone()?,
-            namespace: meta.namespace.clone().unwrap_or_default(),
+            uid,
+            namespace: namespace.to_owned(),
             name: meta.name.clone().unwrap_or_default(),
             generation: meta.generation,
             labels: meta.labels.clone().unwrap_or_default(),
-            owner: controller(pod)
-                .filter(|owner| SPREAD_KINDS.contains(&owner.kind.as_str()))
-                .map(|owner| owner.uid.clone()),
+            owner: spread_owner.map(|owner| owner.uid.clone()),
             priority: spec.priority.unwrap_or(0),
             requests: Resources::requested_by(spec, pod.status.as_ref()),
             node: spec.node_name.clone().filter(|name| !name.is_empty()),
             terminating: meta.deletion_timestamp.is_some(),
-            preempted: pod::condition(pod, DISRUPTION_TARGET).is_some_and(|one| {
-                one.status == "True" && one.reason.as_deref() == Some(PREEMPTED)
-            }),
+            preempted: is_preempted(pod),
             may_preempt: spec.preemption_policy.as_deref() != Some("Never"),
-            started: started.map_or(i64::MAX, |time| time.0.as_second()),
+            started: start_time.map_or(i64::MAX, |time| time.0.as_second()),
             spec: Arc::new(spec_for_placement(spec)),
-            terms: Terms::of(spec, meta.namespace.as_deref().unwrap_or_default()).map(Arc::new),
+            terms: Terms::from_pod_spec(spec, namespace).map(Arc::new),
         })
     }
 
     /// Whether both pods get the same result in any cluster, apart from their
     /// labels. Always false for pods with claims.
-    pub(crate) fn is_equivalent(&self, other: &Self) -> bool {
+    pub(crate) fn has_same_requirements(&self, other: &Self) -> bool {
         self.namespace == other.namespace
             && self.owner == other.owner
             && self.priority == other.priority
@@ -103,119 +105,168 @@ impl PodInfo {
     }
 
     /// Required anti-affinity, which other pods must respect.
-    pub(crate) fn anti_affinity(&self) -> &[Term] {
-        self.terms.as_ref().map_or(&[], |terms| &terms.apart)
+    pub(crate) fn required_anti_affinity(&self) -> &[Term] {
+        match &self.terms {
+            Some(terms) => &terms.apart,
+            None => &[],
+        }
     }
 
     /// Terms by which it attracts or repels new pods, with their weights. Required affinity has
     /// the lowest weight.
-    pub(crate) fn weighted_terms(&self) -> impl Iterator<Item = (&Term, i64)> {
+    pub(crate) fn weighted_affinity_terms(&self) -> impl Iterator<Item = (&Term, i64)> {
         self.terms.iter().flat_map(|terms| {
             let preferred = terms.preferred.iter().map(|(term, weight)| (term, *weight));
-            preferred.chain(terms.near.iter().map(|term| (term, 1)))
+            let required = terms.near.iter().map(|term| (term, 1));
+            preferred.chain(required)
         })
     }
 
     /// CPU and memory with which it is scored.
-    pub(crate) fn nominal(&self) -> (i64, i64) {
-        let asks_for_both = |container: &Container| {
-            let asked = container.resources.as_ref().and_then(|all| all.requests.as_ref());
-            asked.is_some_and(|asked| asked.contains_key("cpu") && asked.contains_key("memory"))
-        };
-        // Then no default applies, which saves parsing the amounts again for every node.
-        if self
-            .spec
-            .containers
-            .iter()
-            .chain(self.spec.init_containers.iter().flatten())
-            .all(asks_for_both)
-        {
+    pub(crate) fn requests_for_scoring(&self) -> (i64, i64) {
+        // If every container has both requests, no default applies. The pod's total can then be
+        // used, which saves parsing the amounts again for every node.
+        let init_containers = self.spec.init_containers.iter().flatten();
+        let mut containers = self.spec.containers.iter().chain(init_containers);
+        if containers.all(requests_cpu_and_memory) {
             return (self.requests.cpu_milli, self.requests.memory_bytes);
         }
-        // During a resize it may still have more than its spec says.
-        let asked = Resources::nominal(&self.spec);
-        let has = &self.requests;
-        (asked.cpu_milli.max(has.cpu_milli), asked.memory_bytes.max(has.memory_bytes))
+
+        // During a resize, the pod may still have more resources than its spec requests.
+        let with_defaults = Resources::requests_with_defaults(&self.spec);
+        let cpu_milli = with_defaults.cpu_milli.max(self.requests.cpu_milli);
+        let memory_bytes = with_defaults.memory_bytes.max(self.requests.memory_bytes);
+        (cpu_milli, memory_bytes)
     }
 }
 
-pub(crate) fn controller(pod: &Pod) -> Option<&OwnerReference> {
-    pod.metadata.owner_references.iter().flatten().find(|owner| owner.controller == Some(true))
+pub(crate) fn controlling_owner(pod: &Pod) -> Option<&OwnerReference> {
+    let mut owners = pod.metadata.owner_references.iter().flatten();
+    owners.find(|owner| owner.controller == Some(true))
+}
+
+/// Returns `true` if the pod's conditions show that a scheduler is preempting the pod.
+fn is_preempted(pod: &Pod) -> bool {
+    let Some(condition) = pod::condition(pod, DISRUPTION_TARGET) else { return false };
+    condition.status == "True" && condition.reason.as_deref() == Some(PREEMPTED)
+}
+
+/// Returns `true` if the container has both a CPU request and a memory request.
+fn requests_cpu_and_memory(container: &Container) -> bool {
+    let Some(resources) = &container.resources else { return false };
+    let Some(requests) = &resources.requests else { return false };
+    requests.contains_key("cpu") && requests.contains_key("memory")
 }
 
 /// Copies the parts of a spec that scheduling reads. Commands, environments and
 /// volumes without a claim would take most of the scheduler's memory.
 fn spec_for_placement(spec: &PodSpec) -> PodSpec {
-    let requests = |all: &ResourceRequirements| ResourceRequirements {
-        requests: all.requests.clone(),
-        ..ResourceRequirements::default()
-    };
-    let container = |container: &Container| Container {
-        name: container.name.clone(),
-        image: container.image.clone(),
-        ports: container.ports.clone(),
-        resources: container.resources.as_ref().map(requests),
-        restart_policy: container.restart_policy.clone(),
-        ..Container::default()
-    };
-    let claim = |volume: &Volume| {
-        let named = volume.persistent_volume_claim.clone();
-        let made = volume.ephemeral.as_ref().map(|_| EphemeralVolumeSource::default());
-        (named.is_some() || made.is_some()).then(|| Volume {
-            name: volume.name.clone(),
-            persistent_volume_claim: named,
-            ephemeral: made,
-            ..Volume::default()
-        })
-    };
-    let claims: Vec<Volume> = spec.volumes.iter().flatten().filter_map(claim).collect();
+    let containers = spec.containers.iter().map(container_for_placement).collect();
+    let init_containers = spec
+        .init_containers
+        .as_ref()
+        .map(|containers| containers.iter().map(container_for_placement).collect());
+    let claim_volumes: Vec<Volume> =
+        spec.volumes.iter().flatten().filter_map(volume_for_placement).collect();
+
     PodSpec {
         affinity: spec.affinity.clone(),
-        containers: spec.containers.iter().map(container).collect(),
+        containers,
         host_network: spec.host_network,
-        init_containers: (spec.init_containers.as_ref())
-            .map(|containers| containers.iter().map(container).collect()),
+        init_containers,
         node_selector: spec.node_selector.clone(),
         overhead: spec.overhead.clone(),
-        resources: spec.resources.as_ref().map(requests),
+        resources: spec.resources.as_ref().map(copy_only_requests),
         resource_claims: spec.resource_claims.clone(),
         scheduler_name: spec.scheduler_name.clone(),
         tolerations: spec.tolerations.clone(),
         topology_spread_constraints: spec.topology_spread_constraints.clone(),
-        volumes: (!claims.is_empty()).then_some(claims),
+        volumes: if claim_volumes.is_empty() { None } else { Some(claim_volumes) },
         ..PodSpec::default()
     }
+}
+
+/// Copies the parts of a container that the scheduler reads.
+fn container_for_placement(container: &Container) -> Container {
+    Container {
+        name: container.name.clone(),
+        image: container.image.clone(),
+        ports: container.ports.clone(),
+        resources: container.resources.as_ref().map(copy_only_requests),
+        restart_policy: container.restart_policy.clone(),
+        ..Container::default()
+    }
+}
+
+/// Copies the parts of a pod's volume that the scheduler reads. Returns `None` if the volume uses
+/// no claim, because the scheduler ignores such a volume.
+fn volume_for_placement(volume: &Volume) -> Option<Volume> {
+    if volume.persistent_volume_claim.is_none() && volume.ephemeral.is_none() {
+        return None;
+    }
+
+    Some(Volume {
+        name: volume.name.clone(),
+        persistent_volume_claim: volume.persistent_volume_claim.clone(),
+        // The scheduler needs to know that a volume is ephemeral, but not the claim's template.
+        ephemeral: volume.ephemeral.as_ref().map(|_| EphemeralVolumeSource::default()),
+        ..Volume::default()
+    })
+}
+
+/// Copies the resource requests, and leaves out the limits, which do not affect placement.
+fn copy_only_requests(resources: &ResourceRequirements) -> ResourceRequirements {
+    ResourceRequirements { requests: resources.requests.clone(), ..ResourceRequirements::default() }
 }
 
 /// Shares equal specs between the pods of an owner, to save memory.
 #[derive(Debug, Default)]
 pub(crate) struct SharedSpecs {
-    /// Last spec by the owner's uid, or the namespace of pods without one, with its compiled terms.
-    known: HashMap<String, (Weak<PodSpec>, Option<Weak<Terms>>)>,
-    /// Number of owners at which those without pods are removed.
-    limit: usize,
+    /// The most recent spec of each group of pods. The key is the UID of the pods' owner, or the
+    /// namespace for pods without an owner.
+    last_specs: HashMap<String, WeakSpec>,
+    /// When `last_specs` has this many entries, the entries that no pod uses are removed.
+    cleanup_threshold: usize,
+}
+
+/// Weak references to a pod's spec and to its parsed affinity terms. The references are weak so
+/// that the spec is freed together with the last pod that uses it.
+#[derive(Debug)]
+struct WeakSpec {
+    spec: Weak<PodSpec>,
+    terms: Option<Weak<Terms>>,
 }
 
 impl SharedSpecs {
-    /// Replaces the pod's spec by the equal one of its siblings.
-    pub(crate) fn share(&mut self, owner: &str, pod: &mut PodInfo) {
-        if let Some((spec, terms)) = self.known.get(owner)
-            && let Some(spec) = spec.upgrade().filter(|spec| *spec == pod.spec)
+    /// Makes `pod` share the spec of the previous pod of the same `group`, if both specs are equal.
+    /// Otherwise, remembers the pod's spec for the next pod of the group.
+    pub(crate) fn share_spec(&mut self, group: &str, pod: &mut PodInfo) {
+        if let Some(last) = self.last_specs.get(group)
+            && let Some(spec) = last.spec.upgrade()
+            && spec == pod.spec
         {
             pod.spec = spec;
-            // Terms also depend on the namespace.
-            if let Some(terms) = terms.as_ref().and_then(Weak::upgrade)
+            // Compare the affinity terms separately, because they also depend on the namespace.
+            if let Some(terms) = last.terms.as_ref().and_then(Weak::upgrade)
                 && pod.terms.as_ref() == Some(&terms)
             {
                 pod.terms = Some(terms);
             }
             return;
         }
-        if self.known.len() >= self.limit {
-            self.known.retain(|_, (spec, _)| spec.strong_count() > 0);
-            self.limit = (2 * self.known.len()).max(64);
+
+        if self.last_specs.len() >= self.cleanup_threshold {
+            self.remove_unused_specs();
         }
-        let known = (Arc::downgrade(&pod.spec), pod.terms.as_ref().map(Arc::downgrade));
-        self.known.insert(owner.to_owned(), known);
+        let spec = Arc::downgrade(&pod.spec);
+        let terms = pod.terms.as_ref().map(Arc::downgrade);
+        self.last_specs.insert(group.to_owned(), WeakSpec { spec, terms });
+    }
+
+    /// Removes the entries whose spec no pod uses any more.
+    fn remove_unused_specs(&mut self) {
+        self.last_specs.retain(|_, last| last.spec.strong_count() > 0);
+        // A cleanup visits every entry, so let the map double in size before the next cleanup.
+        self.cleanup_threshold = (2 * self.last_specs.len()).max(64);
     }
 }

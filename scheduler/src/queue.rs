@@ -38,41 +38,54 @@ use crate::changes::Changes;
 use crate::cluster::PodInfo;
 
 /// First delay after a failed binding.
-const FIRST_DELAY: Duration = Duration::from_millis(200);
+const FIRST_FAILURE_BACKOFF: Duration = Duration::from_millis(200);
 /// First back-off after a refusal.
-const FIRST_BACKOFF: Duration = Duration::from_millis(100);
+const FIRST_REFUSAL_BACKOFF: Duration = Duration::from_millis(100);
 /// Maximum delay and back-off.
-const LONGEST_DELAY: Duration = Duration::from_secs(10);
+const MAX_BACKOFF: Duration = Duration::from_secs(10);
 /// Time after which an unschedulable pod is tried again without any change.
 const RETRY_AFTER: Duration = Duration::from_secs(300);
 
 /// Higher priority first, then in order of arrival.
-type Order = (Reverse<i32>, u64);
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct SortKey {
+    /// The pod's priority. It is reversed so that the highest priority is the smallest key.
+    priority: Reverse<i32>,
+    /// The sequence number of the pod's arrival in the queue.
+    arrival: u64,
+}
 
+/// The pods that wait for a node from this scheduler.
 #[derive(Debug, Default)]
 pub(crate) struct Queue {
-    /// All pods by uid. The other collections are indexes, and hold uids.
+    /// All pods in the queue, by UID. The other collections are indexes that contain only UIDs.
     pods: HashMap<String, QueuedPod>,
-    active: BTreeMap<Order, String>,
-    unschedulable: BTreeMap<Order, String>,
-    /// The unschedulable and backing-off pods, by the time at which they become active.
+    /// The UIDs of the active pods, in the order in which the pods will be scheduled.
+    active: BTreeMap<SortKey, String>,
+    /// The UIDs of the pods that fit on no node and wait for a change in the cluster.
+    unschedulable: BTreeMap<SortKey, String>,
+    /// The UIDs of the pods that are unschedulable or in back-off, sorted by the time at which
+    /// each pod becomes active.
     timers: BTreeSet<(Instant, String)>,
-    /// The number of arrivals so far, which makes each [`Order`] unique.
+    /// The number of times that a pod has arrived in the queue. This counter makes each
+    /// [`SortKey`] unique.
     arrivals: u64,
 }
 
+/// A pod in the queue, with the history of the attempts to schedule it.
 #[derive(Debug)]
 struct QueuedPod {
     pod: Arc<PodInfo>,
-    order: Order,
+    sort_key: SortKey,
     state: State,
-    /// Failed bindings and nominations.
+    /// The number of the pod's failed bindings and lost nominations.
     failures: u32,
-    /// Attempts in which no node fitted.
+    /// The number of attempts in which no node fitted the pod.
     refusals: u32,
-    /// Last reported refusal, so that it is reported once.
+    /// The last reported reason why the pod has no node. It is stored so that the same message is
+    /// not reported twice in a row.
     last_message: Option<String>,
-    /// Whether its status already shows that it has no node.
+    /// Whether the pod's status already shows that the pod is unschedulable.
     was_reported: bool,
 }
 
@@ -100,12 +113,12 @@ pub(crate) struct QueueingHint {
     pub(crate) changes: Changes,
     /// Whether each node alone refused the pod, so that a changed node alone shows
     /// if the pod now fits.
-    pub(crate) is_local: bool,
+    pub(crate) is_node_local: bool,
 }
 
 /// Kind of report of a refusal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Report {
+pub(crate) enum ReportKind {
     /// The first report for the pod.
     First,
     /// A later report, which changes only the message.
@@ -116,37 +129,46 @@ impl Queue {
     /// Adds a pod as active. A known pod that has changed is replaced, and becomes active unless
     /// it backs off.
     pub(crate) fn upsert(&mut self, pod: Arc<PodInfo>) {
-        let Some(queued) = self.pods.get_mut(&pod.uid) else {
-            self.arrivals += 1;
-            let uid = pod.uid.clone();
-            let order = (Reverse(pod.priority), self.arrivals);
-            self.active.insert(order, uid.clone());
-            let queued = QueuedPod {
-                pod,
-                order,
-                state: State::Active,
-                failures: 0,
-                refusals: 0,
-                last_message: None,
-                was_reported: false,
-            };
-            self.pods.insert(uid, queued);
+        let Some(queued) = self.pods.get(&pod.uid) else {
+            self.add_new_pod(pod);
             return;
         };
         if queued.pod == pod {
             return;
         }
-        let uid = pod.uid.clone();
-        let state = match queued.state {
+
+        // The change may have made the pod schedulable, but it does not shorten a back-off.
+        let new_state = match queued.state {
             State::Backoff(due) => State::Backoff(due),
             _ => State::Active,
         };
-        // Take the pod out of its index while its sort key changes.
+
+        // Take the pod out of all indexes while its sort key changes.
+        let uid = pod.uid.clone();
         self.set_state(&uid, State::InFlight);
         let Some(queued) = self.pods.get_mut(&uid) else { return };
-        queued.order.0 = Reverse(pod.priority);
+        queued.sort_key.priority = Reverse(pod.priority);
         queued.pod = pod;
-        self.set_state(&uid, state);
+        self.set_state(&uid, new_state);
+    }
+
+    /// Adds a pod that is not in the queue yet, behind the active pods of the same priority.
+    fn add_new_pod(&mut self, pod: Arc<PodInfo>) {
+        self.arrivals += 1;
+        let sort_key = SortKey { priority: Reverse(pod.priority), arrival: self.arrivals };
+
+        let uid = pod.uid.clone();
+        self.active.insert(sort_key, uid.clone());
+        let queued = QueuedPod {
+            pod,
+            sort_key,
+            state: State::Active,
+            failures: 0,
+            refusals: 0,
+            last_message: None,
+            was_reported: false,
+        };
+        self.pods.insert(uid, queued);
     }
 
     /// Notes that the pod's status already shows that it has no node.
@@ -157,7 +179,7 @@ impl Queue {
     }
 
     /// Replaces a pod that is in flight, in case it needs another attempt.
-    pub(crate) fn refresh(&mut self, pod: Arc<PodInfo>) {
+    pub(crate) fn update_in_flight_pod(&mut self, pod: Arc<PodInfo>) {
         if let Some(queued) = self.pods.get_mut(&pod.uid) {
             queued.pod = pod;
         }
@@ -166,7 +188,8 @@ impl Queue {
     /// Notes that a report was not written, so that the next attempt repeats it.
     pub(crate) fn forget_report(&mut self, uid: &str) {
         if let Some(queued) = self.pods.get_mut(uid) {
-            (queued.last_message, queued.was_reported) = (None, false);
+            queued.last_message = None;
+            queued.was_reported = false;
         }
     }
 
@@ -176,7 +199,7 @@ impl Queue {
         self.pods.remove(uid);
     }
 
-    pub(crate) fn has_active(&self) -> bool {
+    pub(crate) fn has_active_pods(&self) -> bool {
         !self.active.is_empty()
     }
 
@@ -191,41 +214,71 @@ impl Queue {
     /// Notes that no node fits the pod. It waits for a change that matches `hint`.
     pub(crate) fn mark_unschedulable(&mut self, uid: &str, hint: QueueingHint, now: Instant) {
         let Some(queued) = self.pods.get_mut(uid) else { return };
-        let backoff_until = after(now, doubled(FIRST_BACKOFF, queued.refusals));
+
+        let backoff = exponential_backoff(FIRST_REFUSAL_BACKOFF, queued.refusals);
         queued.refusals = queued.refusals.saturating_add(1);
+
+        let backoff_until = after(now, backoff);
         let due = after(now, RETRY_AFTER);
         self.set_state(uid, State::Unschedulable { due, backoff_until, hint });
     }
 
     /// Moves the unschedulable pods that these changes may help to the active or the back-off
     /// queue. `fits` tells whether a pod may now run on one of the changed nodes.
-    pub(crate) fn wake(&mut self, changes: Changes, now: Instant, fits: impl Fn(&PodInfo) -> bool) {
-        let state = |uid: &String| {
-            let queued = self.pods.get(uid)?;
-            let State::Unschedulable { due, backoff_until, hint } = queued.state else {
-                return None;
-            };
-            // Skip the pod if this kind of change cannot resolve its refusals.
-            if !hint.changes.intersects(changes) {
-                return None;
+    pub(crate) fn requeue_after_changes(
+        &mut self,
+        changes: Changes,
+        now: Instant,
+        may_fit: impl Fn(&PodInfo) -> bool,
+    ) {
+        // Collect the new states first, because `set_state` changes the index that this loop reads.
+        let mut new_states = Vec::new();
+        for uid in self.unschedulable.values() {
+            if let Some(state) = self.state_after_changes(uid, changes, now, &may_fit) {
+                new_states.push((uid.clone(), state));
             }
-            // Skip it if the changed nodes still refuse it.
-            if hint.is_local && !fits(&queued.pod) {
-                // A node that is new, or has lost a taint, may lack nothing but room.
-                let widened = QueueingHint { changes: hint.changes | Changes::POD_GONE, ..hint };
-                let state = State::Unschedulable { due, backoff_until, hint: widened };
-                return (widened != hint).then_some(state);
-            }
-            // Otherwise it gets another attempt, now or after its back-off.
-            let at_once =
-                hint.is_local || backoff_until <= now || changes.intersects(Changes::NODE);
-            Some(if at_once { State::Active } else { State::Backoff(backoff_until) })
-        };
-        let woken: Vec<(String, State)> = (self.unschedulable.values())
-            .filter_map(|uid| Some((uid.clone(), state(uid)?)))
-            .collect();
-        for (uid, state) in woken {
+        }
+
+        for (uid, state) in new_states {
             self.set_state(&uid, state);
+        }
+    }
+
+    /// Decides which state an unschedulable pod gets after `changes` in the cluster. Returns `None`
+    /// if the pod keeps its current state.
+    fn state_after_changes(
+        &self,
+        uid: &str,
+        changes: Changes,
+        now: Instant,
+        may_fit: impl Fn(&PodInfo) -> bool,
+    ) -> Option<State> {
+        let queued = self.pods.get(uid)?;
+        let State::Unschedulable { due, backoff_until, hint } = queued.state else { return None };
+
+        // The pod keeps waiting if this kind of change cannot resolve any of its refusals.
+        if !hint.changes.intersects(changes) {
+            return None;
+        }
+
+        // The pod also keeps waiting if the changed nodes still refuse it.
+        if hint.is_node_local && !may_fit(&queued.pod) {
+            // A node that is new, or that has lost a taint, may now lack only free resources. So
+            // from now on, the deletion of another pod may help this pod too.
+            let wider_hint = QueueingHint { changes: hint.changes | Changes::POD_GONE, ..hint };
+            if wider_hint == hint {
+                return None;
+            }
+            return Some(State::Unschedulable { due, backoff_until, hint: wider_hint });
+        }
+
+        // The pod gets another attempt. It skips its back-off if the check above has found a
+        // promising node, or if a node has changed, which is rare.
+        let skips_backoff = hint.is_node_local || changes.intersects(Changes::NODE);
+        if skips_backoff || backoff_until <= now {
+            Some(State::Active)
+        } else {
+            Some(State::Backoff(backoff_until))
         }
     }
 
@@ -236,13 +289,14 @@ impl Queue {
             self.upsert(pod);
         }
         let Some(queued) = self.pods.get_mut(&uid) else { return };
-        let due = after(now, doubled(FIRST_DELAY, queued.failures));
+
+        let backoff = exponential_backoff(FIRST_FAILURE_BACKOFF, queued.failures);
         queued.failures = queued.failures.saturating_add(1);
-        self.set_state(&uid, State::Backoff(due));
+        self.set_state(&uid, State::Backoff(after(now, backoff)));
     }
 
     /// Activates the pods whose timers have expired, and returns the time of the next timer.
-    pub(crate) fn flush(&mut self, now: Instant) -> Option<Instant> {
+    pub(crate) fn activate_due_pods(&mut self, now: Instant) -> Option<Instant> {
         while let Some((due, uid)) = self.timers.first().cloned() {
             if due > now {
                 return Some(due);
@@ -254,18 +308,20 @@ impl Queue {
 
     /// Notes that `message` is reported for the pod; `None` if it is the same
     /// as the last one.
-    pub(crate) fn report(&mut self, uid: &str, message: &str) -> Option<Report> {
+    pub(crate) fn record_report(&mut self, uid: &str, message: &str) -> Option<ReportKind> {
         let queued = self.pods.get_mut(uid)?;
         if queued.last_message.as_deref() == Some(message) {
             return None;
         }
+
+        let kind = if queued.was_reported { ReportKind::Again } else { ReportKind::First };
         queued.last_message = Some(message.to_owned());
-        let before = std::mem::replace(&mut queued.was_reported, true);
-        Some(if before { Report::Again } else { Report::First })
+        queued.was_reported = true;
+        Some(kind)
     }
 
     /// The number of pods in each of upstream's queues, with the queue's name.
-    pub(crate) fn lengths(&self) -> [(&'static str, usize); 3] {
+    pub(crate) fn pod_counts_by_state(&self) -> [(&'static str, usize); 3] {
         let unschedulable = self.unschedulable.len();
         let backoff = self.timers.len().saturating_sub(unschedulable);
         [("active", self.active.len()), ("backoff", backoff), ("unschedulable", unschedulable)]
@@ -276,8 +332,13 @@ impl Queue {
         self.pods.get(uid).map(|queued| &queued.pod)
     }
 
+    /// Returns `true` if the pod with this UID is in the queue in any state.
+    pub(crate) fn contains(&self, uid: &str) -> bool {
+        self.get(uid).is_some()
+    }
+
     /// The refusal that was last reported for a pod.
-    pub(crate) fn reported(&self, uid: &str) -> Option<&str> {
+    pub(crate) fn last_reported_message(&self, uid: &str) -> Option<&str> {
         self.pods.get(uid)?.last_message.as_deref()
     }
 
@@ -289,41 +350,53 @@ impl Queue {
     }
 
     /// Changes the state of a pod, and keeps the indexes in step.
-    fn set_state(&mut self, uid: &str, state: State) {
+    fn set_state(&mut self, uid: &str, new_state: State) {
         let Some(queued) = self.pods.get_mut(uid) else { return };
-        // Leave the indexes of the old state.
-        match std::mem::replace(&mut queued.state, state) {
-            State::Active => drop(self.active.remove(&queued.order)),
+
+        // Remove the pod from the indexes of its old state.
+        match queued.state {
+            State::Active => {
+                self.active.remove(&queued.sort_key);
+            }
             State::Unschedulable { due, .. } => {
-                self.unschedulable.remove(&queued.order);
+                self.unschedulable.remove(&queued.sort_key);
                 self.timers.remove(&(due, uid.to_owned()));
             }
-            State::Backoff(due) => drop(self.timers.remove(&(due, uid.to_owned()))),
+            State::Backoff(due) => {
+                self.timers.remove(&(due, uid.to_owned()));
+            }
             State::InFlight => {}
         }
-        // Enter those of the new one.
-        match state {
+
+        // Add the pod to the indexes of its new state.
+        queued.state = new_state;
+        match new_state {
             State::Active => {
-                // A pod that was unschedulable counts as a new arrival.
+                // A pod that was unschedulable counts as a new arrival, so that it cannot starve
+                // the other pods of the same priority.
                 if queued.refusals > 0 {
                     self.arrivals += 1;
-                    queued.order.1 = self.arrivals;
+                    queued.sort_key.arrival = self.arrivals;
                 }
-                self.active.insert(queued.order, uid.to_owned());
+                self.active.insert(queued.sort_key, uid.to_owned());
             }
             State::Unschedulable { due, .. } => {
-                self.unschedulable.insert(queued.order, uid.to_owned());
+                self.unschedulable.insert(queued.sort_key, uid.to_owned());
                 self.timers.insert((due, uid.to_owned()));
             }
-            State::Backoff(due) => drop(self.timers.insert((due, uid.to_owned()))),
+            State::Backoff(due) => {
+                self.timers.insert((due, uid.to_owned()));
+            }
             State::InFlight => {}
         }
     }
 }
 
 /// Doubles `first` for each earlier attempt, up to the maximum.
-fn doubled(first: Duration, earlier: u32) -> Duration {
-    first.saturating_mul(1 << earlier.min(10)).min(LONGEST_DELAY)
+fn exponential_backoff(first_backoff: Duration, earlier_attempts: u32) -> Duration {
+    // Limit the exponent so that the shift cannot overflow.
+    let factor = 1 << earlier_attempts.min(10);
+    first_backoff.saturating_mul(factor).min(MAX_BACKOFF)
 }
 
 #[cfg(test)]
@@ -333,14 +406,14 @@ mod tests {
     use super::*;
     use crate::testing::pod;
 
-    fn waiting(name: &str, priority: i32) -> Arc<PodInfo> {
+    fn pod_with_priority(name: &str, priority: i32) -> Arc<PodInfo> {
         Arc::new(PodInfo { priority, ..pod(name, json!({})) })
     }
 
     /// Takes all active pods and marks them as unschedulable.
-    fn refuse_all(queue: &mut Queue, changes: Changes, now: Instant) -> Vec<String> {
+    fn refuse_all_active_pods(queue: &mut Queue, changes: Changes, now: Instant) -> Vec<String> {
         let taken: Vec<_> = std::iter::from_fn(|| queue.pop()).collect();
-        let hint = QueueingHint { changes, is_local: false };
+        let hint = QueueingHint { changes, is_node_local: false };
         taken.iter().for_each(|pod| queue.mark_unschedulable(&pod.uid, hint, now));
         taken.iter().map(|pod| pod.name.clone()).collect()
     }
@@ -350,63 +423,63 @@ mod tests {
         let mut queue = Queue::default();
         let now = Instant::now();
         for (name, priority) in [("a", 0), ("b", 0), ("urgent", 10)] {
-            queue.upsert(waiting(name, priority));
+            queue.upsert(pod_with_priority(name, priority));
         }
-        assert_eq!(refuse_all(&mut queue, Changes::ALL, now), ["urgent", "a", "b"]);
+        assert_eq!(refuse_all_active_pods(&mut queue, Changes::ALL, now), ["urgent", "a", "b"]);
         assert!(queue.pop().is_none());
-        queue.wake(Changes::NODE, now, |_| true);
+        queue.requeue_after_changes(Changes::NODE, now, |_| true);
         queue.remove("a");
-        assert_eq!(refuse_all(&mut queue, Changes::ALL, now), ["urgent", "b"]);
+        assert_eq!(refuse_all_active_pods(&mut queue, Changes::ALL, now), ["urgent", "b"]);
     }
 
     #[test]
     fn an_unchanged_pod_stays_unschedulable() {
         let mut queue = Queue::default();
         let now = Instant::now();
-        queue.upsert(waiting("a", 0));
-        refuse_all(&mut queue, Changes::ALL, now);
-        queue.upsert(waiting("a", 0));
+        queue.upsert(pod_with_priority("a", 0));
+        refuse_all_active_pods(&mut queue, Changes::ALL, now);
+        queue.upsert(pod_with_priority("a", 0));
         assert!(queue.pop().is_none());
-        queue.upsert(waiting("a", 5));
-        assert_eq!(refuse_all(&mut queue, Changes::ALL, now), ["a"]);
+        queue.upsert(pod_with_priority("a", 5));
+        assert_eq!(refuse_all_active_pods(&mut queue, Changes::ALL, now), ["a"]);
     }
 
     #[test]
     fn changes_do_not_affect_a_pod_during_its_binding() {
         let mut queue = Queue::default();
         let now = Instant::now();
-        queue.upsert(waiting("a", 0));
+        queue.upsert(pod_with_priority("a", 0));
         let taken = queue.pop().unwrap();
-        queue.wake(Changes::ALL, now, |_| true);
+        queue.requeue_after_changes(Changes::ALL, now, |_| true);
         assert!(queue.pop().is_none());
         queue.back_off(taken, now);
-        assert_eq!(queue.flush(now), Some(now + FIRST_DELAY));
+        assert_eq!(queue.activate_due_pods(now), Some(now + FIRST_FAILURE_BACKOFF));
     }
 
     #[test]
     fn only_helpful_changes_make_a_pod_ready() {
         let mut queue = Queue::default();
         let now = Instant::now();
-        queue.upsert(waiting("a", 0));
-        refuse_all(&mut queue, Changes::POD_GONE, now);
-        let later = now + LONGEST_DELAY;
-        queue.wake(Changes::POD_PLACED | Changes::STORAGE, later, |_| true);
+        queue.upsert(pod_with_priority("a", 0));
+        refuse_all_active_pods(&mut queue, Changes::POD_GONE, now);
+        let later = now + MAX_BACKOFF;
+        queue.requeue_after_changes(Changes::POD_PLACED | Changes::STORAGE, later, |_| true);
         assert!(queue.pop().is_none());
-        queue.wake(Changes::POD_GONE, later, |_| true);
-        assert_eq!(refuse_all(&mut queue, Changes::POD_GONE, later), ["a"]);
+        queue.requeue_after_changes(Changes::POD_GONE, later, |_| true);
+        assert_eq!(refuse_all_active_pods(&mut queue, Changes::POD_GONE, later), ["a"]);
     }
 
     #[test]
     fn a_pod_refused_by_nodes_alone_waits_for_one_that_fits() {
         let mut queue = Queue::default();
         let now = Instant::now();
-        queue.upsert(waiting("a", 0));
+        queue.upsert(pod_with_priority("a", 0));
         let pod = queue.pop().unwrap();
-        let hint = QueueingHint { changes: Changes::POD_GONE, is_local: true };
+        let hint = QueueingHint { changes: Changes::POD_GONE, is_node_local: true };
         queue.mark_unschedulable(&pod.uid, hint, now);
-        queue.wake(Changes::POD_GONE, now, |_| false);
+        queue.requeue_after_changes(Changes::POD_GONE, now, |_| false);
         assert!(queue.pop().is_none());
-        queue.wake(Changes::POD_GONE, now, |pod| pod.name == "a");
+        queue.requeue_after_changes(Changes::POD_GONE, now, |pod| pod.name == "a");
         assert!(queue.pop().is_some(), "it need not back off");
     }
 
@@ -414,33 +487,33 @@ mod tests {
     fn pods_that_are_tried_again_queue_behind_new_ones() {
         let mut queue = Queue::default();
         let now = Instant::now();
-        queue.upsert(waiting("old", 0));
-        refuse_all(&mut queue, Changes::ALL, now);
-        queue.upsert(waiting("new", 0));
-        queue.wake(Changes::NODE, now, |_| true);
-        assert_eq!(refuse_all(&mut queue, Changes::ALL, now), ["new", "old"]);
+        queue.upsert(pod_with_priority("old", 0));
+        refuse_all_active_pods(&mut queue, Changes::ALL, now);
+        queue.upsert(pod_with_priority("new", 0));
+        queue.requeue_after_changes(Changes::NODE, now, |_| true);
+        assert_eq!(refuse_all_active_pods(&mut queue, Changes::ALL, now), ["new", "old"]);
     }
 
     #[test]
     fn the_back_off_grows_with_each_refusal() {
         let mut queue = Queue::default();
         let mut now = Instant::now();
-        queue.upsert(waiting("a", 0));
-        let mut is_backing_off = Vec::new();
+        queue.upsert(pod_with_priority("a", 0));
+        let mut backoffs_ms = Vec::new();
         for _ in 0..9 {
-            assert_eq!(refuse_all(&mut queue, Changes::ALL, now), ["a"]);
-            queue.wake(Changes::POD_GONE, now, |_| true);
+            assert_eq!(refuse_all_active_pods(&mut queue, Changes::ALL, now), ["a"]);
+            queue.requeue_after_changes(Changes::POD_GONE, now, |_| true);
             assert!(queue.pop().is_none(), "it backs off");
-            let due = queue.flush(now).unwrap();
-            is_backing_off.push((due - now).as_millis());
+            let due = queue.activate_due_pods(now).unwrap();
+            backoffs_ms.push((due - now).as_millis());
             now = due;
-            queue.flush(now);
+            queue.activate_due_pods(now);
         }
-        assert_eq!(is_backing_off, [100, 200, 400, 800, 1600, 3200, 6400, 10_000, 10_000]);
-        refuse_all(&mut queue, Changes::ALL, now);
-        queue.wake(Changes::NODE, now, |_| true);
+        assert_eq!(backoffs_ms, [100, 200, 400, 800, 1600, 3200, 6400, 10_000, 10_000]);
+        refuse_all_active_pods(&mut queue, Changes::ALL, now);
+        queue.requeue_after_changes(Changes::NODE, now, |_| true);
         assert_eq!(
-            refuse_all(&mut queue, Changes::ALL, now),
+            refuse_all_active_pods(&mut queue, Changes::ALL, now),
             ["a"],
             "a change of nodes ends the back-off"
         );
@@ -450,39 +523,39 @@ mod tests {
     fn an_unschedulable_pod_is_retried_after_minutes() {
         let mut queue = Queue::default();
         let now = Instant::now();
-        assert_eq!(queue.flush(now), None, "no timer without pods");
-        queue.upsert(waiting("a", 0));
-        refuse_all(&mut queue, Changes::NODE, now);
-        assert_eq!(queue.flush(now), Some(now + RETRY_AFTER));
-        assert_eq!(queue.flush(now + RETRY_AFTER), None);
-        assert_eq!(refuse_all(&mut queue, Changes::NODE, now), ["a"]);
+        assert_eq!(queue.activate_due_pods(now), None, "no timer without pods");
+        queue.upsert(pod_with_priority("a", 0));
+        refuse_all_active_pods(&mut queue, Changes::NODE, now);
+        assert_eq!(queue.activate_due_pods(now), Some(now + RETRY_AFTER));
+        assert_eq!(queue.activate_due_pods(now + RETRY_AFTER), None);
+        assert_eq!(refuse_all_active_pods(&mut queue, Changes::NODE, now), ["a"]);
     }
 
     #[test]
     fn the_delay_grows_with_each_failed_binding() {
         let mut queue = Queue::default();
         let start = Instant::now();
-        queue.back_off(waiting("a", 0), start);
-        queue.wake(Changes::ALL, start, |_| true);
+        queue.back_off(pod_with_priority("a", 0), start);
+        queue.requeue_after_changes(Changes::ALL, start, |_| true);
         assert!(queue.pop().is_none(), "changes do not end the delay");
-        assert_eq!(queue.flush(start), Some(start + FIRST_DELAY));
-        assert_eq!(queue.flush(start + FIRST_DELAY), None);
+        assert_eq!(queue.activate_due_pods(start), Some(start + FIRST_FAILURE_BACKOFF));
+        assert_eq!(queue.activate_due_pods(start + FIRST_FAILURE_BACKOFF), None);
         assert!(queue.pop().is_some());
-        queue.back_off(waiting("a", 0), start);
-        assert_eq!(queue.flush(start), Some(start + 2 * FIRST_DELAY));
+        queue.back_off(pod_with_priority("a", 0), start);
+        assert_eq!(queue.activate_due_pods(start), Some(start + 2 * FIRST_FAILURE_BACKOFF));
     }
 
     #[test]
     fn a_refusal_is_reported_once() {
         let mut queue = Queue::default();
-        queue.upsert(waiting("a", 0));
-        assert_eq!(queue.report("a", "no room"), Some(Report::First));
-        assert_eq!(queue.report("a", "no room"), None);
-        assert_eq!(queue.report("a", "no room on 2"), Some(Report::Again));
-        assert_eq!(queue.report("gone", "no room"), None);
+        queue.upsert(pod_with_priority("a", 0));
+        assert_eq!(queue.record_report("a", "no room"), Some(ReportKind::First));
+        assert_eq!(queue.record_report("a", "no room"), None);
+        assert_eq!(queue.record_report("a", "no room on 2"), Some(ReportKind::Again));
+        assert_eq!(queue.record_report("gone", "no room"), None);
         // An earlier scheduler has reported it.
-        queue.upsert(waiting("b", 0));
+        queue.upsert(pod_with_priority("b", 0));
         queue.mark_reported("b");
-        assert_eq!(queue.report("b", "no room"), Some(Report::Again));
+        assert_eq!(queue.record_report("b", "no room"), Some(ReportKind::Again));
     }
 }

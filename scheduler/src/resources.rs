@@ -43,12 +43,12 @@ impl Resources {
         let mut resources = Self::default();
         for (name, amount) in list {
             match name.as_str() {
-                "cpu" => resources.cpu_milli = milli(amount),
-                "memory" => resources.memory_bytes = whole(amount),
-                "ephemeral-storage" => resources.storage_bytes = whole(amount),
+                "cpu" => resources.cpu_milli = parse_milli_units(amount),
+                "memory" => resources.memory_bytes = parse_whole_units(amount),
+                "ephemeral-storage" => resources.storage_bytes = parse_whole_units(amount),
                 "pods" => {}
                 _ => {
-                    resources.extended.insert(name.clone(), whole(amount));
+                    resources.extended.insert(name.clone(), parse_whole_units(amount));
                 }
             }
         }
@@ -57,58 +57,66 @@ impl Resources {
 
     /// Requests of a pod with this `spec` and `status`.
     pub fn requested_by(spec: &PodSpec, status: Option<&PodStatus>) -> Self {
-        let allocated = Allocated::by(status);
-        Self::of_pod(spec, |container| allocated.requests(container))
+        let allocated = AllocatedResources::from_pod_status(status);
+        Self::total_for_pod(spec, |container| allocated.effective_requests(container))
     }
 
     /// Requests with which a pod is scored: containers without a request have a default one.
-    pub(crate) fn nominal(spec: &PodSpec) -> Self {
-        Self::of_pod(spec, |container| {
+    pub(crate) fn requests_with_defaults(spec: &PodSpec) -> Self {
+        Self::total_for_pod(spec, |container| {
             let request = |name: &str| container.resources.as_ref()?.requests.as_ref()?.get(name);
             Self {
-                cpu_milli: request("cpu").map_or(UNREQUESTED_CPU_MILLI, milli),
-                memory_bytes: request("memory").map_or(UNREQUESTED_MEMORY_BYTES, whole),
+                cpu_milli: request("cpu").map_or(UNREQUESTED_CPU_MILLI, parse_milli_units),
+                memory_bytes: request("memory").map_or(UNREQUESTED_MEMORY_BYTES, parse_whole_units),
                 ..Self::default()
             }
         })
     }
 
-    fn of_pod(spec: &PodSpec, requests: impl Fn(&Container) -> Self) -> Self {
-        let mut running = Self::default();
+    /// Combines the requests of all containers of a pod, as the module's header describes.
+    /// `requests_of` returns the requests of one container.
+    fn total_for_pod(spec: &PodSpec, requests_of: impl Fn(&Container) -> Self) -> Self {
+        let mut total = Self::default();
         for container in &spec.containers {
-            running.add(&requests(container));
+            total.add(&requests_of(container));
         }
-        // Sidecars accumulate in order: each later init container runs beside
-        // them.
+
+        // Init containers start one after another. A sidecar keeps running, so each init container
+        // runs at the same time as all earlier sidecars.
         let mut sidecars = Self::default();
-        let mut peak = Self::default();
-        for init in spec.init_containers.iter().flatten() {
-            let mut wants = requests(init);
-            if init.restart_policy.as_deref() == Some("Always") {
-                sidecars.add(&wants);
-                peak.raise_to(&sidecars);
+        let mut init_peak = Self::default();
+        for init_container in spec.init_containers.iter().flatten() {
+            let mut requests = requests_of(init_container);
+            let is_sidecar = init_container.restart_policy.as_deref() == Some("Always");
+            if is_sidecar {
+                sidecars.add(&requests);
+                init_peak.raise_to_at_least(&sidecars);
             } else {
-                wants.add(&sidecars);
-                peak.raise_to(&wants);
+                requests.add(&sidecars);
+                init_peak.raise_to_at_least(&requests);
             }
         }
-        running.add(&sidecars);
-        running.raise_to(&peak);
-        running.replace(spec.resources.as_ref().and_then(|whole| whole.requests.as_ref()));
+        total.add(&sidecars);
+        total.raise_to_at_least(&init_peak);
+
+        let pod_level_requests =
+            spec.resources.as_ref().and_then(|resources| resources.requests.as_ref());
+        total.override_with_pod_level(pod_level_requests);
+
         if let Some(overhead) = &spec.overhead {
-            running.add(&Self::from_list(overhead));
+            total.add(&Self::from_list(overhead));
         }
-        running
+        total
     }
 
     /// Replaces the containers' requests by pod-level ones, where given.
-    fn replace(&mut self, whole: Option<&BTreeMap<String, Quantity>>) {
-        for (name, amount) in whole.into_iter().flatten() {
+    fn override_with_pod_level(&mut self, requests: Option<&BTreeMap<String, Quantity>>) {
+        for (name, amount) in requests.into_iter().flatten() {
             match name.as_str() {
-                "cpu" => self.cpu_milli = milli(amount),
-                "memory" => self.memory_bytes = self::whole(amount),
+                "cpu" => self.cpu_milli = parse_milli_units(amount),
+                "memory" => self.memory_bytes = parse_whole_units(amount),
                 _ => {
-                    self.extended.insert(name.clone(), self::whole(amount));
+                    self.extended.insert(name.clone(), parse_whole_units(amount));
                 }
             }
         }
@@ -120,8 +128,8 @@ impl Resources {
         self.memory_bytes = self.memory_bytes.saturating_add(other.memory_bytes);
         self.storage_bytes = self.storage_bytes.saturating_add(other.storage_bytes);
         for (name, amount) in &other.extended {
-            let mine = self.extended.entry(name.clone()).or_default();
-            *mine = mine.saturating_add(*amount);
+            let current = self.extended.entry(name.clone()).or_default();
+            *current = current.saturating_add(*amount);
         }
     }
 
@@ -136,63 +144,73 @@ impl Resources {
     }
 
     /// Raises each amount to at least that of `other`.
-    fn raise_to(&mut self, other: &Self) {
+    fn raise_to_at_least(&mut self, other: &Self) {
         self.cpu_milli = self.cpu_milli.max(other.cpu_milli);
         self.memory_bytes = self.memory_bytes.max(other.memory_bytes);
         self.storage_bytes = self.storage_bytes.max(other.storage_bytes);
         for (name, amount) in &other.extended {
-            let mine = self.extended.entry(name.clone()).or_default();
-            *mine = (*mine).max(*amount);
+            let current = self.extended.entry(name.clone()).or_default();
+            *current = (*current).max(*amount);
         }
     }
 }
 
 /// Resources that a pod's node has allocated to its containers.
-struct Allocated<'a> {
+struct AllocatedResources<'a> {
     status: Option<&'a PodStatus>,
     /// Whether the node can never provide the requests of the spec.
-    is_infeasible: bool,
+    is_resize_infeasible: bool,
 }
 
-impl<'a> Allocated<'a> {
-    fn by(status: Option<&'a PodStatus>) -> Self {
-        let all = status.into_iter().flat_map(|status| status.conditions.iter().flatten());
-        let pending = conditions::find(all, "PodResizePending");
-        let is_infeasible = pending.is_some_and(|one| one.reason.as_deref() == Some("Infeasible"));
-        Self { status, is_infeasible }
+impl<'a> AllocatedResources<'a> {
+    fn from_pod_status(status: Option<&'a PodStatus>) -> Self {
+        let pod_conditions =
+            status.into_iter().flat_map(|status| status.conditions.iter().flatten());
+        let resize_pending = conditions::find(pod_conditions, "PodResizePending");
+        let is_resize_infeasible = resize_pending
+            .is_some_and(|condition| condition.reason.as_deref() == Some("Infeasible"));
+        Self { status, is_resize_infeasible }
     }
 
-    fn container(&self, name: &str) -> Option<&'a ContainerStatus> {
+    fn container_status(&self, name: &str) -> Option<&'a ContainerStatus> {
         let status = self.status?;
-        let all = [&status.container_statuses, &status.init_container_statuses];
-        all.into_iter().flatten().flatten().find(|one| one.name == name)
+        let lists = [&status.container_statuses, &status.init_container_statuses];
+        let mut statuses = lists.into_iter().flatten().flatten();
+        statuses.find(|container_status| container_status.name == name)
     }
 
-    fn requests(&self, container: &Container) -> Resources {
-        let list = |list: Option<&BTreeMap<_, _>>| list.map(Resources::from_list);
-        let asked = container.resources.as_ref().and_then(|asked| asked.requests.as_ref());
-        let asked = list(asked).unwrap_or_default();
-        let Some(status) = self.container(&container.name) else { return asked };
-        let has = status.resources.as_ref().and_then(|has| has.requests.as_ref());
-        let Some(mut taken) = list(has) else { return asked };
-        if let Some(allocated) = list(status.allocated_resources.as_ref()) {
-            taken.raise_to(&allocated);
+    fn effective_requests(&self, container: &Container) -> Resources {
+        let spec_requests =
+            container.resources.as_ref().and_then(|resources| resources.requests.as_ref());
+        let desired = spec_requests.map(Resources::from_list).unwrap_or_default();
+
+        // If the status reports no requests yet, only the spec counts.
+        let Some(status) = self.container_status(&container.name) else { return desired };
+        let status_requests =
+            status.resources.as_ref().and_then(|resources| resources.requests.as_ref());
+        let Some(status_requests) = status_requests else { return desired };
+
+        let mut occupied = Resources::from_list(status_requests);
+        if let Some(allocated) = &status.allocated_resources {
+            occupied.raise_to_at_least(&Resources::from_list(allocated));
         }
-        if self.is_infeasible {
-            // Only CPU and memory can be resized.
-            let Resources { cpu_milli, memory_bytes, .. } = taken;
-            return Resources { cpu_milli, memory_bytes, ..asked };
+
+        if self.is_resize_infeasible {
+            // The container keeps its current CPU and memory. Other resources cannot be resized, so
+            // their amounts in the spec are still correct.
+            let Resources { cpu_milli, memory_bytes, .. } = occupied;
+            return Resources { cpu_milli, memory_bytes, ..desired };
         }
-        taken.raise_to(&asked);
-        taken
+        occupied.raise_to_at_least(&desired);
+        occupied
     }
 }
 
-fn milli(amount: &Quantity) -> i64 {
+fn parse_milli_units(amount: &Quantity) -> i64 {
     amount.0.parse::<quantity::Quantity>().map_or(0, quantity::Quantity::millis)
 }
 
-fn whole(amount: &Quantity) -> i64 {
+fn parse_whole_units(amount: &Quantity) -> i64 {
     amount.0.parse::<quantity::Quantity>().map_or(0, quantity::Quantity::units)
 }
 
@@ -201,7 +219,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::testing::typed;
+    use crate::testing::from_json;
 
     #[test]
     fn init_containers_and_containers_do_not_add_up() {
@@ -230,7 +248,8 @@ mod tests {
             ),
         ];
         for (name, inits, containers, expected) in cases {
-            let spec: PodSpec = typed(json!({"initContainers": inits, "containers": containers}));
+            let spec: PodSpec =
+                from_json(json!({"initContainers": inits, "containers": containers}));
             assert_eq!(Resources::requested_by(&spec, None).cpu_milli, expected, "{name}");
         }
     }
@@ -242,71 +261,81 @@ mod tests {
             (
                 "nothing is given yet",
                 "1",
-                json!({"containerStatuses": [status(json!(null), "1")]}),
+                json!({"containerStatuses": [container_status(json!(null), "1")]}),
                 1000,
             ),
-            ("it is to grow", "3", json!({"containerStatuses": [status(json!("1"), "1")]}), 3000),
-            ("it is to shrink", "1", json!({"containerStatuses": [status(json!("3"), "1")]}), 3000),
+            (
+                "it is to grow",
+                "3",
+                json!({"containerStatuses": [container_status(json!("1"), "1")]}),
+                3000,
+            ),
+            (
+                "it is to shrink",
+                "1",
+                json!({"containerStatuses": [container_status(json!("3"), "1")]}),
+                3000,
+            ),
             (
                 "more was allocated",
                 "1",
-                json!({"containerStatuses": [status(json!("1"), "2")]}),
+                json!({"containerStatuses": [container_status(json!("1"), "2")]}),
                 2000,
             ),
             (
                 "it can never grow",
                 "3",
-                json!({"containerStatuses": [status(json!("1"), "1")], "conditions": [
+                json!({"containerStatuses": [container_status(json!("1"), "1")], "conditions": [
                     {"type": "PodResizePending", "status": "True", "reason": "Infeasible"}]}),
                 1000,
             ),
             (
                 "it waits for room",
                 "3",
-                json!({"containerStatuses": [status(json!("1"), "1")], "conditions": [
+                json!({"containerStatuses": [container_status(json!("1"), "1")], "conditions": [
                     {"type": "PodResizePending", "status": "True", "reason": "Deferred"}]}),
                 3000,
             ),
         ];
-        for (name, asked, status, expected) in cases {
-            let spec =
-                json!({"containers": [{"name": "a", "resources": {"requests": {"cpu": asked}}}]});
-            let spec: PodSpec = typed(spec);
-            let status: PodStatus = typed(status);
-            let wants = Resources::requested_by(&spec, Some(&status));
-            assert_eq!(wants.cpu_milli, expected, "{name}");
+        for (name, desired_cpu, status, expected) in cases {
+            let spec = json!({"containers": [{"name": "a", "resources": {"requests": {"cpu": desired_cpu}}}]});
+            let spec: PodSpec = from_json(spec);
+            let status: PodStatus = from_json(status);
+            let requests = Resources::requested_by(&spec, Some(&status));
+            assert_eq!(requests.cpu_milli, expected, "{name}");
         }
     }
 
     /// Status of container `a` with these CPU amounts.
-    fn status(has: serde_json::Value, allocated: &str) -> serde_json::Value {
+    fn container_status(current: serde_json::Value, allocated: &str) -> serde_json::Value {
         let mut status = json!({"name": "a", "image": "", "imageID": "", "ready": true,
             "restartCount": 0, "allocatedResources": {"cpu": allocated}});
-        if !has.is_null() {
-            status["resources"] = json!({"requests": {"cpu": has}});
+        if !current.is_null() {
+            status["resources"] = json!({"requests": {"cpu": current}});
         }
         status
     }
 
     #[test]
     fn pod_level_requests_take_precedence() {
-        let spec: PodSpec = typed(json!({
+        let spec: PodSpec = from_json(json!({
             "overhead": {"cpu": "10m"},
             "resources": {"requests": {"cpu": "2", "hugepages-2Mi": "4Mi"}},
             "containers": [{"name": "a", "resources": {"requests": {"cpu": "1", "memory": "1Mi"}}}]
         }));
-        let wants = Resources::requested_by(&spec, None);
-        let amounts = (wants.cpu_milli, wants.memory_bytes, wants.extended["hugepages-2Mi"]);
+        let requests = Resources::requested_by(&spec, None);
+        let amounts =
+            (requests.cpu_milli, requests.memory_bytes, requests.extended["hugepages-2Mi"]);
         assert_eq!(amounts, (2010, 1 << 20, 4 << 20));
     }
 
     #[test]
     fn overhead_and_extended_resources_count() {
-        let spec: PodSpec = typed(json!({
+        let spec: PodSpec = from_json(json!({
             "overhead": {"memory": "1Mi"},
             "containers": [{"name": "a", "resources": {"requests": {"memory": "1Mi", "example.com/gpu": "2"}}}]
         }));
-        let wants = Resources::requested_by(&spec, None);
-        assert_eq!((wants.memory_bytes, wants.extended["example.com/gpu"]), (2 << 20, 2));
+        let requests = Resources::requested_by(&spec, None);
+        assert_eq!((requests.memory_bytes, requests.extended["example.com/gpu"]), (2 << 20, 2));
     }
 }

@@ -5,48 +5,62 @@
 //! the same zone.
 
 /// Number of fitting nodes that ends a search. Upstream takes as many of 5,000.
-pub(crate) const ENOUGH: usize = 500;
+pub(crate) const ENOUGH_FITTING_NODES: usize = 500;
 
 /// The indexes of the nodes that a search looks at, each once.
 pub(crate) struct Candidates {
-    nodes: usize,
-    next: usize,
+    /// The length of the list of nodes. After the last index, the search continues at index 0.
+    node_count: usize,
+    /// The index of the node that the iterator returns next.
+    next_index: usize,
+    /// The distance from one returned index to the next index.
     step: usize,
-    /// Number of nodes that were not looked at yet.
-    left: usize,
-    /// Number of fitting nodes that are still needed to end the search.
-    missing: usize,
+    /// The number of candidate nodes that the iterator has not returned yet.
+    unvisited_nodes: usize,
+    /// The number of fitting nodes that the search must still find before it may stop.
+    needed_fitting_nodes: usize,
 }
 
 impl Candidates {
-    /// All of `nodes` in order.
-    pub(crate) fn all(nodes: usize) -> Self {
-        Self { nodes, next: 0, step: 1, left: nodes, missing: usize::MAX }
-    }
-
-    /// One node.
-    pub(crate) fn only(index: usize) -> Self {
-        Self { next: index, left: 1, ..Self::all(index + 1) }
-    }
-
-    /// As many of `nodes` as it takes to find [`ENOUGH`]. `seed` decides on the first one.
-    pub(crate) fn sample(nodes: usize, seed: u64) -> Self {
-        if nodes <= ENOUGH {
-            return Self::all(nodes);
+    /// Selects all nodes of a cluster with `node_count` nodes, in the order of their indexes.
+    pub(crate) fn all(node_count: usize) -> Self {
+        Self {
+            node_count,
+            next_index: 0,
+            step: 1,
+            unvisited_nodes: node_count,
+            needed_fitting_nodes: usize::MAX,
         }
-        let next = scatter(seed) % nodes;
-        let step = long_step(nodes);
-        Self { next, step, missing: ENOUGH, ..Self::all(nodes) }
     }
 
-    /// Counts a node that fits.
-    pub(crate) fn found_one(&mut self) {
-        self.missing -= 1;
+    /// Selects only the node at `index`.
+    pub(crate) fn only(index: usize) -> Self {
+        Self { next_index: index, unvisited_nodes: 1, ..Self::all(index + 1) }
     }
 
-    /// Whether enough nodes fit.
-    pub(crate) fn has_enough(&self) -> bool {
-        self.missing == 0
+    /// Selects nodes from all parts of the cluster, until the pod fits on [`ENOUGH_FITTING_NODES`]
+    /// of them. `seed` determines the first node.
+    pub(crate) fn sample(node_count: usize, seed: u64) -> Self {
+        if node_count <= ENOUGH_FITTING_NODES {
+            return Self::all(node_count);
+        }
+
+        Self {
+            next_index: fibonacci_hash(seed) % node_count,
+            step: long_coprime_step(node_count),
+            needed_fitting_nodes: ENOUGH_FITTING_NODES,
+            ..Self::all(node_count)
+        }
+    }
+
+    /// Records that the search has found one more node on which the pod fits.
+    pub(crate) fn count_fitting_node(&mut self) {
+        self.needed_fitting_nodes -= 1;
+    }
+
+    /// Returns `true` if the search has found enough fitting nodes to stop.
+    pub(crate) fn has_enough_fitting_nodes(&self) -> bool {
+        self.needed_fitting_nodes == 0
     }
 }
 
@@ -54,31 +68,44 @@ impl Iterator for Candidates {
     type Item = usize;
 
     fn next(&mut self) -> Option<usize> {
-        if self.left == 0 || self.has_enough() {
+        if self.unvisited_nodes == 0 || self.has_enough_fitting_nodes() {
             return None;
         }
-        self.left -= 1;
-        let after = self.next + self.step;
-        Some(std::mem::replace(&mut self.next, after.checked_sub(self.nodes).unwrap_or(after)))
+        let index = self.next_index;
+        self.unvisited_nodes -= 1;
+
+        // Take one step, and wrap around at the end of the list of nodes.
+        self.next_index += self.step;
+        if self.next_index >= self.node_count {
+            self.next_index -= self.node_count;
+        }
+        Some(index)
     }
 }
 
-/// A step that reaches each of `count` indexes once, and all parts of them early.
-fn long_step(count: usize) -> usize {
-    let is_coprime = |step: &usize| {
-        let mut one = count;
-        let mut other = *step;
-        while other > 0 {
-            (one, other) = (other, one % other);
-        }
-        one == 1
-    };
-    // The golden ratio spreads most evenly.
-    (count * 618 / 1000..count).find(is_coprime).unwrap_or(1)
+/// Returns a step size with which a search visits each of `node_count` nodes exactly once, and
+/// reaches all parts of the list of nodes early.
+fn long_coprime_step(node_count: usize) -> usize {
+    // A step of 0.618 times the length (the golden ratio) spreads the visited nodes most evenly.
+    let ideal_step = node_count * 618 / 1000;
+
+    // The search reaches every node only if the step and the length have no common divisor.
+    let is_coprime = |step: &usize| greatest_common_divisor(node_count, *step) == 1;
+    (ideal_step..node_count).find(is_coprime).unwrap_or(1)
 }
 
-/// Maps neighbouring numbers to distant ones (Fibonacci hashing).
-fn scatter(number: u64) -> usize {
+/// Computes the greatest common divisor of two numbers with Euclid's algorithm.
+fn greatest_common_divisor(mut dividend: usize, mut divisor: usize) -> usize {
+    while divisor > 0 {
+        let remainder = dividend % divisor;
+        dividend = divisor;
+        divisor = remainder;
+    }
+    dividend
+}
+
+/// Maps consecutive numbers to numbers that are far apart, by Fibonacci hashing.
+fn fibonacci_hash(number: u64) -> usize {
     (number.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32) as usize
 }
 
@@ -93,7 +120,7 @@ mod tests {
         for count in [501, 512, 1000, 2310, 5000] {
             let mut indexes: Vec<_> = Candidates::sample(count, 7).collect();
             let tenths: BTreeMap<_, _> =
-                indexes[..100].iter().map(|at| (at * 10 / count, ())).collect();
+                indexes[..100].iter().map(|index| (index * 10 / count, ())).collect();
             assert_eq!(tenths.len(), 10, "{count}");
             indexes.sort_unstable();
             assert!(indexes.into_iter().eq(0..count), "{count}");

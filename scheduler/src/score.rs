@@ -7,7 +7,7 @@ use k8s_openapi::api::core::v1::PreferredSchedulingTerm;
 use skiff_api::placement::is_tolerated;
 
 use crate::cluster::{NodeInfo, PodInfo};
-use crate::images::Shares;
+use crate::images::ImageShares;
 
 /// Maximum points of one rule.
 pub const MAX: i64 = 100;
@@ -26,28 +26,30 @@ pub const RULES: [(&str, i64); 7] = [
 
 /// The part of a node's points that does not depend on other nodes.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Local {
-    /// Free share after placing the pod, averaged over CPU and memory.
-    room: i32,
-    /// Points for using both evenly: a node with free cores but no memory is
-    /// useless.
+pub(crate) struct LocalScores {
+    /// The points for the share of the node's CPU and memory that remains free with the pod.
+    free_resources: i32,
+    /// The points for using equal shares of the node's CPU and memory. Balance matters because a
+    /// node with free CPU but no free memory cannot take more pods.
     balance: i32,
-    image: i32,
-    /// Taints with `PreferNoSchedule` that the pod does not tolerate.
+    /// The points for already having the pod's container images on the node.
+    image_locality: i32,
+    /// The number of the node's `PreferNoSchedule` taints that the pod does not tolerate.
     soft_taints: i32,
-    /// Weights of the preferred node affinity that the node matches.
-    preferred: i32,
+    /// The total weight of the pod's preferred node affinity terms that the node matches.
+    node_affinity: i32,
 }
 
-impl Local {
-    pub(crate) fn of(pod: &PodInfo, images: &Shares, node: &NodeInfo) -> Self {
-        let small = |points: i64| i32::try_from(points).unwrap_or(i32::MAX);
+impl LocalScores {
+    /// Measures how well `node` suits `pod`, without looking at other nodes.
+    pub(crate) fn for_node(pod: &PodInfo, images: &ImageShares, node: &NodeInfo) -> Self {
+        let to_i32 = |value: i64| i32::try_from(value).unwrap_or(i32::MAX);
         Self {
-            room: small(room(pod, node)),
-            balance: small(balance(pod, node)),
-            image: small(images.points(node, MAX)),
-            soft_taints: small(soft_taints(pod, node)),
-            preferred: small(preferred_nodes(pod, node)),
+            free_resources: to_i32(free_resource_points(pod, node)),
+            balance: to_i32(balance_points(pod, node)),
+            image_locality: to_i32(images.locality_points(node, MAX)),
+            soft_taints: to_i32(count_untolerated_soft_taints(pod, node)),
+            node_affinity: to_i32(matching_node_affinity_weight(pod, node)),
         }
     }
 
@@ -59,8 +61,8 @@ impl Local {
 
 /// The values of a node that fits, before they are compared with those of the others.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Raw {
-    pub(crate) local: Local,
+pub(crate) struct RawScores {
+    pub(crate) local: LocalScores,
     /// Weights of the preferred affinity between the pod and its neighbours; may be negative.
     pub(crate) affinity: i64,
     /// Cost of the pods that the pod is spread from. `None` gives no points.
@@ -71,90 +73,175 @@ pub(crate) struct Raw {
 ///
 /// Each rule has its own scale. Only pod affinity stretches any difference to the whole range:
 /// if spreading did, one sibling would cancel the strongest preference.
-pub(crate) fn points(nodes: &[Raw]) -> impl Iterator<Item = [i64; RULES.len()]> {
-    let range = |value: fn(&Raw) -> Option<i64>| {
-        let values = nodes.iter().filter_map(value);
-        (values.clone().min().unwrap_or(0), values.max().unwrap_or(0))
-    };
-    let (_, most_taints) = range(|raw| Some(raw.local.soft_taints.into()));
-    let (_, most_preferred) = range(|raw| Some(raw.local.preferred.into()));
-    let (least_affinity, most_affinity) = range(|raw| Some(raw.affinity));
-    let (least_crowding, most_crowding) = range(|raw| raw.crowding);
-    let share = |part: i64, whole: i64| (MAX * part).checked_div(whole);
-    nodes.iter().map(move |Raw { local, affinity, crowding }| {
-        let spread =
-            |own: i64| share(most_crowding + least_crowding - own, most_crowding).unwrap_or(MAX);
+pub(crate) fn points_by_rule(nodes: &[RawScores]) -> impl Iterator<Item = [i64; RULES.len()]> {
+    // Four rules compare the nodes with each other, so first find the range of each value.
+    let soft_taints = ValueRange::among(nodes, |node| Some(node.local.soft_taints.into()));
+    let node_affinity = ValueRange::among(nodes, |node| Some(node.local.node_affinity.into()));
+    let pod_affinity = ValueRange::among(nodes, |node| Some(node.affinity));
+    let spread_cost = ValueRange::among(nodes, |node| node.crowding);
+
+    nodes.iter().map(move |node| {
+        // The node with the most untolerated taints gets no points.
+        let taint_penalty = share_as_points(node.local.soft_taints.into(), soft_taints.max);
+        let taint_points = MAX - taint_penalty.unwrap_or(0);
+
+        // The node that best matches the pod's preferred node affinity gets all points.
+        let node_affinity_points =
+            share_as_points(node.local.node_affinity.into(), node_affinity.max).unwrap_or(0);
+
+        // The node with the lowest pod affinity gets no points, and the highest gets all points.
+        let above_lowest = node.affinity - pod_affinity.min;
+        let pod_affinity_points =
+            share_as_points(above_lowest, pod_affinity.max - pod_affinity.min).unwrap_or(0);
+
+        // The least crowded node gets all points, and the other nodes lose points for their cost.
+        let spread_points = match node.crowding {
+            Some(cost) => {
+                let inverted_cost = spread_cost.max + spread_cost.min - cost;
+                share_as_points(inverted_cost, spread_cost.max).unwrap_or(MAX)
+            }
+            None => 0,
+        };
+
         [
-            local.room.into(),
-            local.balance.into(),
-            local.image.into(),
-            MAX - share(local.soft_taints.into(), most_taints).unwrap_or(0),
-            share(local.preferred.into(), most_preferred).unwrap_or(0),
-            share(affinity - least_affinity, most_affinity - least_affinity).unwrap_or(0),
-            crowding.map_or(0, spread),
+            node.local.free_resources.into(),
+            node.local.balance.into(),
+            node.local.image_locality.into(),
+            taint_points,
+            node_affinity_points,
+            pod_affinity_points,
+            spread_points,
         ]
     })
 }
 
-/// The weighted sum of the points.
-pub(crate) fn total(points: &[i64; RULES.len()]) -> i64 {
-    RULES.iter().zip(points).map(|((_, weight), points)| weight * points).sum()
+/// The lowest and the highest value that the fitting nodes have for one scoring rule.
+struct ValueRange {
+    min: i64,
+    max: i64,
 }
 
-fn room(pod: &PodInfo, node: &NodeInfo) -> i64 {
-    let free = |has: i64, used: i64, wanted: i64| {
-        let free = has.saturating_sub(used.saturating_add(wanted).max(0)).max(0);
-        (has > 0).then(|| (i128::from(MAX) * i128::from(free) / i128::from(has)) as i64)
-    };
-    let has = &node.properties.allocatable;
-    let (cpu, memory) = pod.nominal();
-    match (free(has.cpu_milli, node.nominal.0, cpu), free(has.memory_bytes, node.nominal.1, memory))
-    {
-        (Some(cpu), Some(memory)) => (cpu + memory) / 2,
-        (cpu, memory) => cpu.or(memory).unwrap_or(0),
+impl ValueRange {
+    /// Finds the range of the values that `value_of` returns for `nodes`. If no node has a value,
+    /// both ends of the range are 0.
+    fn among(nodes: &[RawScores], value_of: fn(&RawScores) -> Option<i64>) -> Self {
+        let values = nodes.iter().filter_map(value_of);
+        let min = values.clone().min().unwrap_or(0);
+        let max = values.max().unwrap_or(0);
+        Self { min, max }
     }
 }
 
-fn balance(pod: &PodInfo, node: &NodeInfo) -> i64 {
-    let has = &node.properties.allocatable;
-    let used = &node.requested;
-    let wanted = &pod.requests;
-    // Such pods change no balance, so all of them would go to the same node.
-    if wanted.cpu_milli == 0 && wanted.memory_bytes == 0 {
+/// Converts the fraction `part / whole` into points, where the whole is worth [`MAX`] points.
+/// Returns `None` if `whole` is 0.
+fn share_as_points(part: i64, whole: i64) -> Option<i64> {
+    (MAX * part).checked_div(whole)
+}
+
+/// The weighted sum of the points.
+pub(crate) fn weighted_total(points: &[i64; RULES.len()]) -> i64 {
+    let mut total = 0;
+    for (&(_name, weight), &rule_points) in RULES.iter().zip(points) {
+        total += weight * rule_points;
+    }
+    total
+}
+
+/// Gives points for the share of the node's CPU and memory that remains free after `pod` is added.
+fn free_resource_points(pod: &PodInfo, node: &NodeInfo) -> i64 {
+    let allocatable = &node.properties.allocatable;
+    let (used_cpu, used_memory) = node.nominal;
+    let (pod_cpu, pod_memory) = pod.requests_for_scoring();
+
+    let cpu_points = free_share_points(allocatable.cpu_milli, used_cpu, pod_cpu);
+    let memory_points = free_share_points(allocatable.memory_bytes, used_memory, pod_memory);
+
+    // Take the average over the resources that the node has.
+    match (cpu_points, memory_points) {
+        (Some(cpu_points), Some(memory_points)) => (cpu_points + memory_points) / 2,
+        (Some(points), None) | (None, Some(points)) => points,
+        (None, None) => 0,
+    }
+}
+
+/// Gives points for the share of one resource that remains free after the `requested` amount is
+/// added to the `used` amount. Returns `None` if the node has none of this resource.
+fn free_share_points(allocatable: i64, used: i64, requested: i64) -> Option<i64> {
+    if allocatable <= 0 {
+        return None;
+    }
+
+    let used_with_pod = used.saturating_add(requested).max(0);
+    let free = allocatable.saturating_sub(used_with_pod).max(0);
+    // Calculate with 128 bits, so that the multiplication cannot overflow.
+    let points = i128::from(MAX) * i128::from(free) / i128::from(allocatable);
+    Some(points as i64)
+}
+
+/// Gives points if the used shares of the node's CPU and memory are similar after `pod` is added.
+fn balance_points(pod: &PodInfo, node: &NodeInfo) -> i64 {
+    // A pod without requests does not change the balance of any node. If this rule gave points
+    // for such pods, all of them would be placed on the same node.
+    let requested = &pod.requests;
+    if requested.cpu_milli == 0 && requested.memory_bytes == 0 {
         return 0;
     }
-    let share = |has: i64, used: i64, wanted: i64| {
-        (has > 0).then(|| (used.saturating_add(wanted) as f64 / has as f64).min(1.0))
+
+    let allocatable = &node.properties.allocatable;
+    let used = &node.requested;
+    let cpu_share = used_share(allocatable.cpu_milli, used.cpu_milli, requested.cpu_milli);
+    let memory_share =
+        used_share(allocatable.memory_bytes, used.memory_bytes, requested.memory_bytes);
+
+    // The standard deviation of two values is half of their difference.
+    let deviation = match (cpu_share, memory_share) {
+        (Some(cpu_share), Some(memory_share)) => (cpu_share - memory_share).abs() / 2.0,
+        _ => 0.0,
     };
-    let cpu = share(has.cpu_milli, used.cpu_milli, wanted.cpu_milli);
-    let memory = share(has.memory_bytes, used.memory_bytes, wanted.memory_bytes);
-    // The standard deviation of two values is half their difference.
-    let deviation = cpu.zip(memory).map_or(0.0, |(cpu, memory)| (cpu - memory).abs() / 2.0);
     ((1.0 - deviation) * MAX as f64) as i64
 }
 
-fn soft_taints(pod: &PodInfo, node: &NodeInfo) -> i64 {
+/// Returns the share of one resource (at most 1) that is in use after the `requested` amount is
+/// added to the `used` amount. Returns `None` if the node has none of this resource.
+fn used_share(allocatable: i64, used: i64, requested: i64) -> Option<f64> {
+    if allocatable <= 0 {
+        return None;
+    }
+
+    let share = used.saturating_add(requested) as f64 / allocatable as f64;
+    Some(share.min(1.0))
+}
+
+/// Counts the node's taints with the effect `PreferNoSchedule` that `pod` does not tolerate.
+fn count_untolerated_soft_taints(pod: &PodInfo, node: &NodeInfo) -> i64 {
     let tolerations = pod.spec.tolerations.as_deref().unwrap_or_default();
-    let disliked =
-        node.properties.taints.iter().filter(|taint| {
-            taint.effect == "PreferNoSchedule" && !is_tolerated(tolerations, taint)
-        });
-    i64::try_from(disliked.count()).unwrap_or(i64::MAX)
+
+    let mut count = 0;
+    for taint in &node.properties.taints {
+        if taint.effect == "PreferNoSchedule" && !is_tolerated(tolerations, taint) {
+            count += 1;
+        }
+    }
+    count
 }
 
-/// The terms of the pod's preferred node affinity.
-pub(crate) fn node_preferences(pod: &PodInfo) -> &[PreferredSchedulingTerm] {
-    (pod.spec.affinity.as_ref())
-        .and_then(|affinity| affinity.node_affinity.as_ref())
-        .and_then(|affinity| affinity.preferred_during_scheduling_ignored_during_execution.as_ref())
-        .map_or(&[], Vec::as_slice)
+/// Returns the terms of the pod's preferred node affinity.
+pub(crate) fn preferred_node_affinity(pod: &PodInfo) -> &[PreferredSchedulingTerm] {
+    let Some(affinity) = &pod.spec.affinity else { return &[] };
+    let Some(node_affinity) = &affinity.node_affinity else { return &[] };
+    let terms = &node_affinity.preferred_during_scheduling_ignored_during_execution;
+    terms.as_deref().unwrap_or_default()
 }
 
-fn preferred_nodes(pod: &PodInfo, node: &NodeInfo) -> i64 {
-    (node_preferences(pod).iter())
-        .filter(|term| node.view().matches_term(&term.preference))
-        .map(|term| i64::from(term.weight))
-        .sum()
+/// Adds up the weights of the pod's preferred node affinity terms that `node` matches.
+fn matching_node_affinity_weight(pod: &PodInfo, node: &NodeInfo) -> i64 {
+    let mut total_weight = 0;
+    for term in preferred_node_affinity(pod) {
+        if node.view().matches_term(&term.preference) {
+            total_weight += i64::from(term.weight);
+        }
+    }
+    total_weight
 }
 
 #[cfg(test)]
@@ -167,12 +254,14 @@ mod tests {
     use super::*;
     use crate::cluster::Cluster;
     use crate::place::{Placer, place};
-    use crate::testing::{cluster, cpu, labelled, pod, typed, zone};
+    use crate::testing::{
+        cluster, from_json, pod, pod_with_labels, spec_requesting_cpu, zone_patch,
+    };
 
     const PREFERRED: &str = "preferredDuringSchedulingIgnoredDuringExecution";
     const ZONE: &str = "topology.kubernetes.io/zone";
 
-    fn likes_nodes(terms: &[(i32, &[&str])]) -> Value {
+    fn spec_preferring_nodes(terms: &[(i32, &[&str])]) -> Value {
         let terms = terms.iter().map(|(weight, names)| {
             json!({"weight": weight, "preference": {"matchExpressions": [
                 {"key": "kubernetes.io/hostname", "operator": "In", "values": names}]}})
@@ -185,7 +274,7 @@ mod tests {
     }
 
     /// The points of one rule for the nodes in the order of their names.
-    fn points_of(rule: &str, pod: PodInfo, cluster: &Cluster) -> Vec<i64> {
+    fn points_from_rule(rule: &str, pod: PodInfo, cluster: &Cluster) -> Vec<i64> {
         let rule = RULES.iter().position(|(name, _)| *name == rule).unwrap();
         let mut ranking = Placer::default().place(&Arc::new(pod), None, cluster).unwrap().ranking;
         ranking.sort_by_key(|ranked| ranked.node.clone());
@@ -193,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn each_rule_has_upstreams_scale() {
+    fn each_rule_has_the_same_scale_as_in_kubernetes() {
         let none = || json!({});
         let towards_web = |kind: &str| {
             json!({"affinity": {kind: {PREFERRED: [{"weight": 10, "podAffinityTerm": {
@@ -207,14 +296,20 @@ mod tests {
         let tainted = json!({"spec": {"taints": [{"key": "old", "effect": "PreferNoSchedule"}]}});
         // The rule, the pod, node a, the pod on it, and the points of a and b.
         let cases = [
-            ("NodeResourcesFit", two_containers, none(), cpu("2"), [68, 95]),
-            ("NodeResourcesBalancedAllocation", cpu("1"), none(), cpu("2"), [62, 87]),
-            ("NodeResourcesBalancedAllocation", none(), none(), cpu("2"), [0, 0]),
+            ("NodeResourcesFit", two_containers, none(), spec_requesting_cpu("2"), [68, 95]),
+            (
+                "NodeResourcesBalancedAllocation",
+                spec_requesting_cpu("1"),
+                none(),
+                spec_requesting_cpu("2"),
+                [62, 87],
+            ),
+            ("NodeResourcesBalancedAllocation", none(), none(), spec_requesting_cpu("2"), [0, 0]),
             ("ImageLocality", big, has_big, none(), [48, 0]),
             ("TaintToleration", none(), tainted, none(), [0, 100]),
             (
                 "NodeAffinity",
-                likes_nodes(&[(90, &["a", "b"]), (10, &["b"])]),
+                spec_preferring_nodes(&[(90, &["a", "b"]), (10, &["b"])]),
                 none(),
                 none(),
                 [90, 100],
@@ -222,12 +317,15 @@ mod tests {
             ("InterPodAffinity", towards_web("podAffinity"), none(), none(), [100, 0]),
             ("InterPodAffinity", none(), none(), towards_web("podAntiAffinity"), [0, 100]),
             ("PodTopologySpread", none(), none(), none(), [66, 100]),
-            ("PodTopologySpread", over_zones, zone("east"), none(), [100, 0]),
+            ("PodTopologySpread", over_zones, zone_patch("east"), none(), [100, 0]),
         ];
-        for (rule, spec, a, other, expected) in cases {
-            let cluster = cluster(&[("a", a), ("b", none())], vec![(replica("x", other), "a")]);
+        for (rule, spec, node_a_patch, existing_spec, expected) in cases {
+            let cluster = cluster(
+                &[("a", node_a_patch), ("b", none())],
+                vec![(replica("x", existing_spec), "a")],
+            );
             assert_eq!(
-                points_of(rule, replica("p", spec.clone()), &cluster),
+                points_from_rule(rule, replica("p", spec.clone()), &cluster),
                 expected,
                 "{rule} {spec}"
             );
@@ -237,7 +335,7 @@ mod tests {
     #[test]
     fn a_preference_outweighs_siblings_and_a_tie_goes_to_the_first_name() {
         let nodes = [("a", json!({})), ("b", json!({}))];
-        let spec = likes_nodes(&[(100, &["b"])]);
+        let spec = spec_preferring_nodes(&[(100, &["b"])]);
         let siblings = ["x", "y", "z"].map(|name| (replica(name, spec.clone()), "b"));
         assert_eq!(place(&replica("p", spec), &cluster(&nodes, siblings.into())), Ok("b".into()));
         assert_eq!(place(&pod("p", json!({})), &cluster(&nodes, vec![])), Ok("a".into()));
@@ -247,11 +345,11 @@ mod tests {
     fn the_pods_of_a_service_are_spread() {
         let nodes = [("a", json!({})), ("b", json!({}))];
         let mut cluster = cluster(&nodes, vec![(pod("x", json!({})), "a")]);
-        cluster.services.apply(Change::Put(typed(json!({
+        cluster.services.apply(Change::Put(from_json(json!({
             "metadata": {"namespace": "default", "name": "web"}, "spec": {"selector": {"app": "web"}}}))));
         for (app, expected) in [("web", [66, 100]), ("db", [0, 0])] {
-            let pod = labelled("p", json!({ "app": app }), json!({}));
-            assert_eq!(points_of("PodTopologySpread", pod, &cluster), expected);
+            let pod = pod_with_labels("p", json!({ "app": app }), json!({}));
+            assert_eq!(points_from_rule("PodTopologySpread", pod, &cluster), expected);
         }
     }
 }

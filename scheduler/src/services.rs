@@ -10,9 +10,9 @@ use crate::pod_info::{Labels, PodInfo};
 
 /// Selectors by namespace and name. They only give points, so no decision waits for their list.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Services(HashMap<String, HashMap<String, Vec<(String, String)>>>);
+pub(crate) struct ServiceSelectors(HashMap<String, HashMap<String, Vec<(String, String)>>>);
 
-impl Services {
+impl ServiceSelectors {
     pub(crate) fn apply(&mut self, change: Change<Service>) {
         let (service, exists) = match change {
             Change::Put(service) => (service, true),
@@ -22,20 +22,24 @@ impl Services {
         };
         let namespace = service.namespace().unwrap_or_default();
         let name = service.name_any();
+        let selector = if exists { service.spec.and_then(|spec| spec.selector) } else { None };
+
         let selectors = self.0.entry(namespace.clone()).or_default();
-        match service.spec.and_then(|spec| spec.selector).filter(|_| exists) {
-            Some(selector) => selectors.insert(name, selector.into_iter().collect()),
-            None => selectors.remove(&name),
-        };
+        if let Some(selector) = selector {
+            selectors.insert(name, selector.into_iter().collect());
+        } else {
+            selectors.remove(&name);
+        }
         if selectors.is_empty() {
             self.0.remove(&namespace);
         }
     }
 
     /// The labels by which Services select `pod`.
-    pub(crate) fn selecting(&self, pod: &PodInfo) -> Labels {
-        let has = |(key, value): &(String, String)| pod.labels.get(key) == Some(value);
+    pub(crate) fn merged_selector_for(&self, pod: &PodInfo) -> Labels {
+        let pod_has_label = |(key, value): &(String, String)| pod.labels.get(key) == Some(value);
         let selectors = self.0.get(&pod.namespace).into_iter().flat_map(HashMap::values);
-        selectors.filter(|selector| selector.iter().all(has)).flatten().cloned().collect()
+        let matching_selectors = selectors.filter(|selector| selector.iter().all(pod_has_label));
+        matching_selectors.flatten().cloned().collect()
     }
 }

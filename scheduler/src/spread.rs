@@ -11,44 +11,50 @@ use k8s_openapi::api::core::v1::TopologySpreadConstraint;
 use skiff_api::placement::untolerated;
 use skiff_api::selector::LabelSelector;
 
-use crate::affinity::compile;
+use crate::affinity::compile_selector;
 use crate::cluster::{Cluster, NodeInfo, PodInfo};
-use crate::topology::{Counts, IGNORED};
+use crate::topology::{DomainCounts, IGNORED_NODE};
 
 /// Topology key and `maxSkew` of the default constraints.
-const DEFAULTS: [(&str, i64); 2] =
+const DEFAULT_CONSTRAINTS: [(&str, i64); 2] =
     [("kubernetes.io/hostname", 3), ("topology.kubernetes.io/zone", 5)];
 
 /// The pods from which a pod is spread.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) enum Peers {
+pub(crate) enum SpreadPeers {
     None,
     /// Those of its owner.
     Siblings,
     Selected(LabelSelector),
 }
 
-impl Peers {
+impl SpreadPeers {
     /// The pods that the default constraints count.
-    pub(crate) fn by_default(pod: &PodInfo, cluster: &Cluster) -> Self {
-        if pod.spec.topology_spread_constraints.as_ref().is_some_and(|own| !own.is_empty()) {
-            Self::None
-        } else if pod.owner.is_some() {
-            Self::Siblings
-        } else {
-            Self::selected(Some(LabelSelector::from_labels(&cluster.services.selecting(pod))))
+    pub(crate) fn for_default_constraints(pod: &PodInfo, cluster: &Cluster) -> Self {
+        // The default constraints apply only to a pod that has no constraints in its spec.
+        let constraints = pod.spec.topology_spread_constraints.as_deref().unwrap_or_default();
+        if !constraints.is_empty() {
+            return Self::None;
         }
+        if pod.owner.is_some() {
+            return Self::Siblings;
+        }
+        let service_labels = cluster.services.merged_selector_for(pod);
+        Self::from_selector(Some(LabelSelector::from_labels(&service_labels)))
     }
 
     /// Unlike elsewhere, an empty selector selects no pod.
-    fn selected(selector: Option<LabelSelector>) -> Self {
-        selector.filter(|selector| !selector.is_empty()).map_or(Self::None, Self::Selected)
+    fn from_selector(selector: Option<LabelSelector>) -> Self {
+        match selector {
+            Some(selector) if !selector.is_empty() => Self::Selected(selector),
+            _ => Self::None,
+        }
     }
 }
 
 /// A constraint, compiled for its pod.
 #[derive(Debug)]
-pub(crate) struct Constraint {
+pub(crate) struct SpreadConstraint {
     /// Label of nodes whose values are the domains.
     pub(crate) topology_key: String,
     pub(crate) max_skew: i64,
@@ -56,82 +62,103 @@ pub(crate) struct Constraint {
     pub(crate) min_domains: usize,
     /// 1 if the selector matches the pod itself, which then counts once it is
     /// placed.
-    pub(crate) own: i64,
-    peers: Peers,
+    pub(crate) self_match_count: i64,
+    peers: SpreadPeers,
     /// Labels that a node must have: the topology keys of all constraints of the same kind.
     /// The default constraints need none.
-    keys: Arc<[String]>,
+    required_node_labels: Arc<[String]>,
     honors_affinity: bool,
     honors_taints: bool,
 }
 
-impl Constraint {
+impl SpreadConstraint {
     /// Compiles the constraints of `pod`, the hard or the soft ones.
-    pub(crate) fn all(pod: &PodInfo, hard: bool) -> Vec<Self> {
-        let constraints = pod.spec.topology_spread_constraints.iter().flatten();
-        let constraints: Vec<_> =
-            constraints.filter(|one| (one.when_unsatisfiable == "DoNotSchedule") == hard).collect();
-        let keys: Arc<[String]> = constraints.iter().map(|one| one.topology_key.clone()).collect();
-        let compile = |constraint: &&TopologySpreadConstraint| {
+    pub(crate) fn compile_all(pod: &PodInfo, hard: bool) -> Vec<Self> {
+        let all_constraints = pod.spec.topology_spread_constraints.iter().flatten();
+        let constraints: Vec<_> = all_constraints
+            .filter(|constraint| (constraint.when_unsatisfiable == "DoNotSchedule") == hard)
+            .collect();
+        let topology_keys: Arc<[String]> =
+            constraints.iter().map(|constraint| constraint.topology_key.clone()).collect();
+
+        let compile_constraint = |constraint: &TopologySpreadConstraint| {
             let selector = effective_selector(pod, constraint);
-            let own = selector.as_ref().is_some_and(|one| one.matches_labels(Some(&pod.labels)));
+            let matches_itself = selector
+                .as_ref()
+                .is_some_and(|selector| selector.matches_labels(Some(&pod.labels)));
             Self {
                 topology_key: constraint.topology_key.clone(),
                 max_skew: constraint.max_skew.into(),
                 min_domains: usize::try_from(constraint.min_domains.unwrap_or(0)).unwrap_or(0),
-                own: own.into(),
-                peers: Peers::selected(selector),
-                keys: keys.clone(),
+                self_match_count: i64::from(matches_itself),
+                peers: SpreadPeers::from_selector(selector),
+                required_node_labels: topology_keys.clone(),
                 honors_affinity: constraint.node_affinity_policy.as_deref() != Some("Ignore"),
                 honors_taints: constraint.node_taints_policy.as_deref() == Some("Honor"),
             }
         };
-        constraints.iter().map(compile).collect()
+        constraints.into_iter().map(compile_constraint).collect()
     }
 
     /// The constraints of a pod that has none of its own.
-    pub(crate) fn defaults(peers: &Peers) -> impl Iterator<Item = Self> {
-        DEFAULTS.into_iter().filter(move |_| *peers != Peers::None).map(|(key, max_skew)| Self {
+    pub(crate) fn default_constraints(peers: &SpreadPeers) -> impl Iterator<Item = Self> {
+        let has_peers = *peers != SpreadPeers::None;
+        DEFAULT_CONSTRAINTS.into_iter().filter(move |_| has_peers).map(|(key, max_skew)| Self {
             topology_key: key.to_owned(),
             max_skew,
             min_domains: 0,
-            own: 1,
+            self_match_count: 1,
             peers: peers.clone(),
-            keys: Arc::default(),
+            required_node_labels: Arc::default(),
             honors_affinity: true,
             honors_taints: false,
         })
     }
 
     pub(crate) fn is_default(&self) -> bool {
-        self.keys.is_empty()
+        self.required_node_labels.is_empty()
     }
 
     /// The number of matching pods on `node`. The node is ignored if the
     /// inclusion policies say so, or if it lacks one of the topology labels: no
     /// pod can run there, so it must not count as an empty domain.
-    pub(crate) fn count(&self, pod: &PodInfo, node: &NodeInfo) -> i32 {
-        let tolerations = pod.spec.tolerations.as_deref().unwrap_or_default();
-        let repels = || {
-            let taints = &node.properties.taints;
-            untolerated(tolerations, taints, |effect| effect != "PreferNoSchedule").is_some()
-        };
-        if !self.keys.iter().all(|key| node.label(key).is_some())
-            || self.honors_affinity && !node.view().suits(&pod.spec)
-            || self.honors_taints && repels()
-        {
-            return IGNORED;
+    pub(crate) fn count_peers_on_node(&self, pod: &PodInfo, node: &NodeInfo) -> i32 {
+        if self.ignores_node(pod, node) {
+            return IGNORED_NODE;
         }
-        let counts = |other: &&Arc<PodInfo>| {
-            !other.terminating
-                && other.namespace == pod.namespace
-                && match &self.peers {
-                    Peers::None => false,
-                    Peers::Siblings => other.owner == pod.owner,
-                    Peers::Selected(selector) => selector.matches_labels(Some(&other.labels)),
-                }
-        };
-        number(node.pods.iter().filter(counts).count())
+        let peers = node.pods.iter().filter(|other| self.is_peer(pod, other));
+        pod_count_as_i32(peers.count())
+    }
+
+    /// Returns `true` if `node` lacks one of the topology labels, or if `nodeAffinityPolicy` or
+    /// `nodeTaintsPolicy` excludes the node. The pod cannot run on such a node, so the node must
+    /// not count as an empty domain.
+    fn ignores_node(&self, pod: &PodInfo, node: &NodeInfo) -> bool {
+        let lacks_label = self.required_node_labels.iter().any(|key| node.label(key).is_none());
+        if lacks_label {
+            return true;
+        }
+        if self.honors_affinity && !node.view().suits(&pod.spec) {
+            return true;
+        }
+        if !self.honors_taints {
+            return false;
+        }
+        let tolerations = pod.spec.tolerations.as_deref().unwrap_or_default();
+        let taints = &node.properties.taints;
+        untolerated(tolerations, taints, |effect| effect != "PreferNoSchedule").is_some()
+    }
+
+    /// Returns `true` if the constraint counts the pod `other` when `pod` is scheduled.
+    fn is_peer(&self, pod: &PodInfo, other: &PodInfo) -> bool {
+        if other.terminating || other.namespace != pod.namespace {
+            return false;
+        }
+        match &self.peers {
+            SpreadPeers::None => false,
+            SpreadPeers::Siblings => other.owner == pod.owner,
+            SpreadPeers::Selected(selector) => selector.matches_labels(Some(&other.labels)),
+        }
     }
 }
 
@@ -140,29 +167,37 @@ impl Constraint {
 ///
 /// A pod costs more where there are many domains to choose from. A large `maxSkew` adds the same
 /// to every node, which makes the differences count less.
-pub(crate) fn crowding(soft: &[(&Constraint, &Counts)], fits: &[usize]) -> Vec<Option<i64>> {
-    let is_rated = |node: &usize| {
-        let has_labels =
-            soft.iter().all(|(one, counts)| one.is_default() || counts.in_domain(*node).is_some());
-        has_labels && !soft.is_empty()
+pub(crate) fn crowding_costs(
+    soft_constraints: &[(&SpreadConstraint, &DomainCounts)],
+    fitting_nodes: &[usize],
+) -> Vec<Option<i64>> {
+    let gets_cost = |node: &usize| {
+        let has_topology_labels = soft_constraints.iter().all(|(constraint, counts)| {
+            constraint.is_default() || counts.count_in_domain_of(*node).is_some()
+        });
+        has_topology_labels && !soft_constraints.is_empty()
     };
-    let mut costs = vec![0.0_f64; fits.len()];
-    for (constraint, counts) in soft {
-        let domains = counts.domains_of(fits.iter().copied().filter(is_rated));
-        let per_pod = ((domains + 2) as f64).ln();
-        let base = (constraint.max_skew - 1) as f64;
-        for (cost, node) in costs.iter_mut().zip(fits) {
-            *cost += counts.in_domain(*node).map_or(0.0, |pods| pods as f64 * per_pod + base);
+
+    let mut costs = vec![0.0_f64; fitting_nodes.len()];
+    for (constraint, counts) in soft_constraints {
+        let nodes_with_cost = fitting_nodes.iter().copied().filter(gets_cost);
+        let domain_count = counts.count_distinct_domains(nodes_with_cost);
+        let cost_per_peer = ((domain_count + 2) as f64).ln();
+        let base_cost = (constraint.max_skew - 1) as f64;
+
+        for (cost, node) in costs.iter_mut().zip(fitting_nodes) {
+            if let Some(peer_count) = counts.count_in_domain_of(*node) {
+                *cost += peer_count as f64 * cost_per_peer + base_cost;
+            }
         }
     }
-    fits.iter()
-        .zip(costs)
-        .map(|(node, cost)| is_rated(node).then_some(cost.round() as i64))
-        .collect()
+
+    let nodes_and_costs = fitting_nodes.iter().zip(costs);
+    nodes_and_costs.map(|(node, cost)| gets_cost(node).then_some(cost.round() as i64)).collect()
 }
 
 /// A number of pods of one node.
-pub(crate) fn number(pods: usize) -> i32 {
+pub(crate) fn pod_count_as_i32(pods: usize) -> i32 {
     i32::try_from(pods).unwrap_or(i32::MAX)
 }
 
@@ -179,7 +214,7 @@ fn effective_selector(
             labels.insert(key.clone(), value.clone());
         }
     }
-    compile(Some(&selector))
+    compile_selector(Some(&selector))
 }
 
 #[cfg(test)]
@@ -188,10 +223,10 @@ mod tests {
 
     use crate::place::place;
     use crate::pod_info::PodInfo;
-    use crate::testing::{cluster, labelled, pod, zone};
+    use crate::testing::{cluster, pod, pod_with_labels, zone_patch};
 
     /// A hard constraint over this topology.
-    fn over(key: &str) -> Value {
+    fn hard_constraint(key: &str) -> Value {
         json!({"maxSkew": 1, "topologyKey": key, "whenUnsatisfiable": "DoNotSchedule",
             "labelSelector": {"matchLabels": {"app": "web"}}})
     }
@@ -200,26 +235,26 @@ mod tests {
     fn hard_spreading_keeps_the_skew() {
         let spec = json!({"topologySpreadConstraints": [{"maxSkew": 1, "topologyKey": "topology.kubernetes.io/zone",
             "whenUnsatisfiable": "DoNotSchedule", "labelSelector": {"matchLabels": {"app": "web"}}}]});
-        let nodes = [("a", zone("east")), ("b", zone("west"))];
-        let one = cluster(&nodes, vec![(pod("x", json!({})), "a")]);
-        assert_eq!(place(&pod("p", spec.clone()), &one), Ok("b".into()));
+        let nodes = [("a", zone_patch("east")), ("b", zone_patch("west"))];
+        let one_pod_in_east = cluster(&nodes, vec![(pod("x", json!({})), "a")]);
+        assert_eq!(place(&pod("p", spec.clone()), &one_pod_in_east), Ok("b".into()));
         // West is cordoned, so only east is left, and the skew forbids it.
         let nodes = [
-            ("a", zone("east")),
+            ("a", zone_patch("east")),
             (
                 "b",
                 json!({"metadata": {"labels": {"topology.kubernetes.io/zone": "west"}}, "spec": {"unschedulable": true}}),
             ),
         ];
-        let full = cluster(&nodes, vec![(pod("x", json!({})), "a")]);
-        assert!(place(&pod("p", spec), &full).is_err());
+        let west_cordoned = cluster(&nodes, vec![(pod("x", json!({})), "a")]);
+        assert!(place(&pod("p", spec), &west_cordoned).is_err());
     }
 
     #[test]
     fn nodes_without_one_of_the_topology_labels_are_ignored() {
         let spec = json!({"topologySpreadConstraints":
-            [over("topology.kubernetes.io/zone"), over("kubernetes.io/hostname")]});
-        let nodes = [("a", zone("east")), ("b", zone("west")), ("c", json!({}))];
+            [hard_constraint("topology.kubernetes.io/zone"), hard_constraint("kubernetes.io/hostname")]});
+        let nodes = [("a", zone_patch("east")), ("b", zone_patch("west")), ("c", json!({}))];
         let bound = vec![(pod("x", json!({})), "a"), (pod("y", json!({})), "b")];
         assert_eq!(place(&pod("p", spec), &cluster(&nodes, bound)), Ok("a".into()));
     }
@@ -238,7 +273,7 @@ mod tests {
             ("minDomains", json!(1), &elsewhere, true),
             ("minDomains", json!(2), &elsewhere, false),
         ] {
-            let mut constraint = over("kubernetes.io/hostname");
+            let mut constraint = hard_constraint("kubernetes.io/hostname");
             constraint[field] = value.clone();
             let spec =
                 json!({"nodeSelector": {"pool": "own"}, "topologySpreadConstraints": [constraint]});
@@ -251,13 +286,14 @@ mod tests {
     #[test]
     fn only_living_peers_of_the_same_namespace_count() {
         let peer = || pod("x", json!({}));
-        let spec = json!({"topologySpreadConstraints": [over("kubernetes.io/hostname")]});
+        let spec =
+            json!({"topologySpreadConstraints": [hard_constraint("kubernetes.io/hostname")]});
         let nodes = [("a", json!({})), ("b", json!({"spec": {"unschedulable": true}}))];
         for (name, other, fits) in [
             ("a peer", peer(), false),
             ("terminating", PodInfo { terminating: true, ..peer() }, true),
             ("elsewhere", PodInfo { namespace: "other".into(), ..peer() }, true),
-            ("not selected", labelled("x", json!({"app": "db"}), json!({})), true),
+            ("not selected", pod_with_labels("x", json!({"app": "db"}), json!({})), true),
         ] {
             let placed = place(&pod("p", spec.clone()), &cluster(&nodes, vec![(other, "a")]));
             assert_eq!(placed.is_ok(), fits, "{name}");
@@ -266,8 +302,9 @@ mod tests {
 
     #[test]
     fn each_constraint_counts_in_its_own_topology() {
-        let spec = json!({"topologySpreadConstraints": [over("kubernetes.io/hostname"), over("topology.kubernetes.io/zone")]});
-        let nodes = [("a", zone("east")), ("b", zone("east")), ("c", zone("west"))];
+        let spec = json!({"topologySpreadConstraints": [hard_constraint("kubernetes.io/hostname"), hard_constraint("topology.kubernetes.io/zone")]});
+        let nodes =
+            [("a", zone_patch("east")), ("b", zone_patch("east")), ("c", zone_patch("west"))];
         let cluster = cluster(&nodes, vec![(pod("x", json!({})), "a")]);
         assert_eq!(place(&pod("p", spec), &cluster), Ok("c".into()));
     }

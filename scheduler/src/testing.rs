@@ -9,15 +9,15 @@ use crate::cluster::{Cluster, PodInfo};
 
 /// A pod named `name` in namespace `default` with this spec.
 pub(crate) fn pod(name: &str, spec: Value) -> PodInfo {
-    labelled(name, json!({"app": "web"}), spec)
+    pod_with_labels(name, json!({"app": "web"}), spec)
 }
 
 /// The same with other labels.
-pub(crate) fn labelled(name: &str, labels: Value, mut spec: Value) -> PodInfo {
+pub(crate) fn pod_with_labels(name: &str, labels: Value, mut spec: Value) -> PodInfo {
     if spec.get("containers").is_none() {
         spec["containers"] = json!([{"name": "c"}]);
     }
-    let pod: Pod = typed(json!({
+    let pod: Pod = from_json(json!({
         "metadata": {"name": name, "namespace": "default", "uid": name, "labels": labels}, "spec": spec
     }));
     PodInfo::of(&pod).unwrap()
@@ -30,7 +30,7 @@ pub(crate) fn node(name: &str, patch: Value) -> Node {
         "status": {"allocatable": {"cpu": "4", "memory": "8Gi", "pods": "110"}}
     });
     json_merge(&mut node, &patch);
-    typed(node)
+    from_json(node)
 }
 
 fn json_merge(target: &mut Value, patch: &Value) {
@@ -58,17 +58,17 @@ pub(crate) fn cluster(nodes: &[(&str, Value)], bound: Vec<(PodInfo, &str)>) -> C
 }
 
 /// The spec of a pod that requests an amount of CPU.
-pub(crate) fn cpu(amount: &str) -> Value {
+pub(crate) fn spec_requesting_cpu(amount: &str) -> Value {
     json!({"containers": [{"name": "c", "resources": {"requests": {"cpu": amount}}}]})
 }
 
 /// A patch that puts a node into a zone.
-pub(crate) fn zone(name: &str) -> Value {
+pub(crate) fn zone_patch(name: &str) -> Value {
     json!({"metadata": {"labels": {"topology.kubernetes.io/zone": name}}})
 }
 
 /// An object or a part of one, from its JSON.
 #[track_caller]
-pub(crate) fn typed<T: serde::de::DeserializeOwned>(value: serde_json::Value) -> T {
+pub(crate) fn from_json<T: serde::de::DeserializeOwned>(value: serde_json::Value) -> T {
     serde_json::from_value(value).unwrap()
 }

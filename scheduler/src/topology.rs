@@ -9,79 +9,95 @@ use std::sync::Arc;
 use crate::cluster::NodeInfo;
 
 /// Number of a node that does not count for a rule, as if it did not exist.
-pub(crate) const IGNORED: i32 = i32::MIN;
+pub(crate) const IGNORED_NODE: i32 = i32::MIN;
 
 /// Domains of one topology key: the nodes with the same value of that label.
 #[derive(Debug)]
 pub(crate) struct Topology {
     /// Domain by the index of the node; `None` without the label.
-    of_node: Vec<Option<u32>>,
-    domains: usize,
+    domain_of_node: Vec<Option<u32>>,
+    domain_count: usize,
 }
 
 impl Topology {
-    pub(crate) fn of(key: &str, nodes: &[NodeInfo]) -> Self {
-        let mut known: HashMap<&str, u32> = HashMap::new();
-        let domain = |node| {
-            let value = NodeInfo::label(node, key)?;
-            let next = u32::try_from(known.len()).ok()?;
-            Some(*known.entry(value).or_insert(next))
+    pub(crate) fn for_key(key: &str, nodes: &[NodeInfo]) -> Self {
+        let mut domain_by_value: HashMap<&str, u32> = HashMap::new();
+        let find_or_add_domain = |node| {
+            let label_value = NodeInfo::label(node, key)?;
+            let next_domain = u32::try_from(domain_by_value.len()).ok()?;
+            Some(*domain_by_value.entry(label_value).or_insert(next_domain))
         };
-        let of_node = nodes.iter().map(domain).collect();
-        Self { of_node, domains: known.len() }
+        let domain_of_node = nodes.iter().map(find_or_add_domain).collect();
+        Self { domain_of_node, domain_count: domain_by_value.len() }
     }
 }
 
 /// Numbers of pods that a rule counts, or sums of their weights.
 #[derive(Debug, Clone)]
-pub(crate) struct Counts {
+pub(crate) struct DomainCounts {
     topology: Arc<Topology>,
     by_node: Vec<i32>,
     by_domain: Vec<i32>,
     /// Nodes of each domain that are not ignored.
-    members: Vec<u32>,
+    counted_nodes: Vec<u32>,
     total: i64,
 }
 
-impl Counts {
+impl DomainCounts {
     /// Starts with all nodes ignored.
     pub(crate) fn new(topology: Arc<Topology>) -> Self {
-        let domains = topology.domains;
+        let domain_count = topology.domain_count;
         Self {
-            by_node: vec![IGNORED; topology.of_node.len()],
-            by_domain: vec![0; domains],
-            members: vec![0; domains],
+            by_node: vec![IGNORED_NODE; topology.domain_of_node.len()],
+            by_domain: vec![0; domain_count],
+            counted_nodes: vec![0; domain_count],
             total: 0,
             topology,
         }
     }
 
     /// Sets the number of a node, or [`IGNORED`].
-    pub(crate) fn set(&mut self, node: usize, number: i32) {
-        let old = std::mem::replace(&mut self.by_node[node], number);
-        let Some(domain) = self.topology.of_node[node] else { return };
+    pub(crate) fn set_node_count(&mut self, node: usize, new_count: i32) {
+        let old_count = std::mem::replace(&mut self.by_node[node], new_count);
+        let Some(domain) = self.topology.domain_of_node[node] else { return };
         let domain = domain as usize;
-        let counted = |number: i32| if number == IGNORED { 0 } else { number };
-        let change = counted(number) - counted(old);
-        self.total += i64::from(change);
-        self.by_domain[domain] += change;
-        match (old == IGNORED, number == IGNORED) {
-            (true, false) => self.members[domain] += 1,
-            (false, true) => self.members[domain] -= 1,
-            _ => {}
+
+        let zero_if_ignored = |count: i32| if count == IGNORED_NODE { 0 } else { count };
+        let difference = zero_if_ignored(new_count) - zero_if_ignored(old_count);
+        self.total += i64::from(difference);
+        self.by_domain[domain] += difference;
+
+        let was_ignored = old_count == IGNORED_NODE;
+        let is_ignored = new_count == IGNORED_NODE;
+        if was_ignored && !is_ignored {
+            self.counted_nodes[domain] += 1;
+        } else if !was_ignored && is_ignored {
+            self.counted_nodes[domain] -= 1;
         }
     }
 
     /// The number of pods in the node's domain; `None` without the label.
-    pub(crate) fn in_domain(&self, node: usize) -> Option<i64> {
-        Some(self.by_domain[self.topology.of_node[node]? as usize].into())
+    pub(crate) fn count_in_domain_of(&self, node: usize) -> Option<i64> {
+        let domain = self.topology.domain_of_node[node]?;
+        Some(i64::from(self.by_domain[domain as usize]))
     }
 
     /// The number of domains that `nodes` are in. Those without the label make one more.
-    pub(crate) fn domains_of(&self, nodes: impl Iterator<Item = usize>) -> usize {
-        let mut seen = vec![false; self.topology.domains + 1];
-        let places = nodes.map(|node| self.topology.of_node[node].map_or(0, |at| at as usize + 1));
-        places.filter(|place| !std::mem::replace(&mut seen[*place], true)).count()
+    pub(crate) fn count_distinct_domains(&self, nodes: impl Iterator<Item = usize>) -> usize {
+        // The first slot is for the nodes without the label. The slots of the domains follow it.
+        let mut is_seen = vec![false; self.topology.domain_count + 1];
+        let mut distinct_domains: usize = 0;
+        for node in nodes {
+            let slot = match self.topology.domain_of_node[node] {
+                Some(domain) => domain as usize + 1,
+                None => 0,
+            };
+            if !is_seen[slot] {
+                is_seen[slot] = true;
+                distinct_domains += 1;
+            }
+        }
+        distinct_domains
     }
 
     /// The number of pods in all domains.
@@ -91,15 +107,19 @@ impl Counts {
 
     /// The lowest number of pods in any domain with a node that counts, and the
     /// number of these domains.
-    pub(crate) fn least(&self) -> (i64, usize) {
-        let counted = self.by_domain.iter().zip(&self.members).filter(|(_, nodes)| **nodes > 0);
-        let mut least = i32::MAX;
-        let mut domains = 0;
-        for (number, _) in counted {
-            least = least.min(*number);
-            domains += 1;
+    pub(crate) fn minimum_and_domain_count(&self) -> (i64, usize) {
+        let mut minimum = i32::MAX;
+        let mut domain_count = 0;
+        for (pod_count, node_count) in self.by_domain.iter().zip(&self.counted_nodes) {
+            if *node_count > 0 {
+                minimum = minimum.min(*pod_count);
+                domain_count += 1;
+            }
         }
-        (if domains == 0 { 0 } else { least.into() }, domains)
+        if domain_count == 0 {
+            return (0, 0);
+        }
+        (i64::from(minimum), domain_count)
     }
 }
 
@@ -108,27 +128,35 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::testing::{cluster, zone};
+    use crate::testing::{cluster, zone_patch};
 
     #[test]
     fn domains_sum_their_nodes() {
-        let nodes =
-            [("a", zone("east")), ("b", zone("east")), ("c", zone("west")), ("d", json!({}))];
+        let nodes = [
+            ("a", zone_patch("east")),
+            ("b", zone_patch("east")),
+            ("c", zone_patch("west")),
+            ("d", json!({})),
+        ];
         let cluster = cluster(&nodes, vec![]);
-        let topology = Topology::of("topology.kubernetes.io/zone", cluster.nodes());
-        let mut counts = Counts::new(Arc::new(topology));
-        assert_eq!(counts.least(), (0, 0), "no node counts yet");
+        let topology = Topology::for_key("topology.kubernetes.io/zone", cluster.nodes());
+        let mut counts = DomainCounts::new(Arc::new(topology));
+        assert_eq!(counts.minimum_and_domain_count(), (0, 0), "no node counts yet");
         for (node, number) in [(0, 2), (1, 1), (3, 7)] {
-            counts.set(node, number);
+            counts.set_node_count(node, number);
         }
         assert_eq!(
-            (counts.in_domain(1), counts.in_domain(2), counts.in_domain(3)),
+            (
+                counts.count_in_domain_of(1),
+                counts.count_in_domain_of(2),
+                counts.count_in_domain_of(3)
+            ),
             (Some(3), Some(0), None)
         );
-        assert_eq!(counts.least(), (3, 1), "west has no node that counts");
-        counts.set(2, 0);
-        assert_eq!(counts.least(), (0, 2));
-        counts.set(0, IGNORED);
-        assert_eq!((counts.in_domain(1), counts.total()), (Some(1), 1));
+        assert_eq!(counts.minimum_and_domain_count(), (3, 1), "west has no node that counts");
+        counts.set_node_count(2, 0);
+        assert_eq!(counts.minimum_and_domain_count(), (0, 2));
+        counts.set_node_count(0, IGNORED_NODE);
+        assert_eq!((counts.count_in_domain_of(1), counts.total()), (Some(1), 1));
     }
 }

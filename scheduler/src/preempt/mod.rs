@@ -17,8 +17,8 @@ use std::sync::Arc;
 
 use crate::assessment::Assessment;
 use crate::cluster::{Cluster, NodeInfo, PodInfo};
-use crate::filter::{Refusal, filter, is_full_without, rules_out};
-use crate::place::{Placer, counted};
+use crate::filter::{Refusal, filter, lacks_room_even_without, refuses_despite_preemption};
+use crate::place::{Placer, no_nodes_available_message};
 use crate::volumes::Wants;
 
 const NO_VICTIMS: &str = "No preemption victims found for incoming pod";
@@ -38,43 +38,63 @@ pub struct Preemption {
 /// `nominated` node. Then there must be no second one.
 pub fn awaits_victims(pod: &PodInfo, nominated: &str, cluster: &Cluster) -> bool {
     let Some(node) = cluster.node(nominated) else { return false };
-    !rules_out(pod, node)
-        && node
-            .pods
-            .iter()
-            .any(|other| other.terminating && other.preempted && other.priority < pod.priority)
+    // Waiting is useless if the node refuses the pod for a reason that no eviction can remove.
+    if refuses_despite_preemption(pod, node) {
+        return false;
+    }
+    let is_terminating_victim = |other: &Arc<PodInfo>| {
+        other.terminating && other.preempted && other.priority < pod.priority
+    };
+    node.pods.iter().any(is_terminating_victim)
 }
 
 /// Whether pods that are ending make enough room for `pod` on its `nominated` node.
-pub(crate) fn awaits_room(
+pub(crate) fn terminating_pods_free_enough_room(
     pod: &Arc<PodInfo>,
     nominated: &str,
     placer: &mut Placer,
     cluster: &Cluster,
 ) -> bool {
-    let (Ok(index), Ok(wants)) = (cluster.position(nominated), cluster.wants(pod)) else {
-        return false;
-    };
-    let found = victims(pod, index, placer.assess(pod, cluster), &wants, cluster);
-    found.is_ok_and(|candidate| candidate.victims.is_empty())
+    let Ok(index) = cluster.node_index(nominated) else { return false };
+    let Ok(requirements) = cluster.claim_requirements(pod) else { return false };
+
+    let assessment = placer.assessment_for(pod, cluster);
+    let candidate = find_victims_on_node(pod, index, assessment, &requirements, cluster);
+    candidate.is_ok_and(|candidate| candidate.victims.is_empty())
 }
 
-/// Whether `pod` may run on one of the `changed` nodes: it fits, or it could preempt
+/// Whether `pod` may run on one of the `changed_nodes` nodes: it fits, or it could preempt
 /// others. While it awaits its victims it cannot. If its nominated node is gone, all nodes count.
-pub(crate) fn may_run(pod: &PodInfo, changed: &[usize], cluster: &Cluster) -> bool {
-    let nominated = cluster.nominated_node(&pod.uid);
-    let awaits = nominated.is_some_and(|node| awaits_victims(pod, node, cluster));
-    nominated.is_some_and(|node| cluster.node(node).is_none())
-        || changed.iter().any(|index| may_run_on(pod, &cluster.nodes()[*index], awaits))
+pub(crate) fn may_run_on_changed_nodes(
+    pod: &PodInfo,
+    changed_nodes: &[usize],
+    cluster: &Cluster,
+) -> bool {
+    let mut is_awaiting_victims = false;
+    if let Some(nominated) = cluster.nominated_node(&pod.uid) {
+        // If the nominated node was deleted, the pod must look at all nodes again.
+        if cluster.node(nominated).is_none() {
+            return true;
+        }
+        is_awaiting_victims = awaits_victims(pod, nominated, cluster);
+    }
+    let nodes = cluster.nodes();
+    changed_nodes.iter().any(|index| may_run_on_node(pod, &nodes[*index], is_awaiting_victims))
 }
 
-fn may_run_on(pod: &PodInfo, node: &NodeInfo, awaits: bool) -> bool {
-    if node.nominees.iter().any(|nominee| nominee.uid == pod.uid) {
-        return !awaits || filter(pod, node).is_empty();
+fn may_run_on_node(pod: &PodInfo, node: &NodeInfo, is_awaiting_victims: bool) -> bool {
+    let is_nominated_node = node.nominees.iter().any(|nominee| nominee.uid == pod.uid);
+    if is_nominated_node {
+        return !is_awaiting_victims || filter(pod, node).is_empty();
     }
-    let is_lower = |other: &PodInfo| pod.may_preempt && !awaits && other.priority < pod.priority;
-    let simulated = node.pods.iter().any(|other| is_lower(other)).then(|| node.without(is_lower).0);
-    let node = simulated.as_ref().unwrap_or(node);
+
+    // Simulate the node without the pods that `pod` could preempt.
+    let may_preempt_now = pod.may_preempt && !is_awaiting_victims;
+    let is_possible_victim = |other: &PodInfo| may_preempt_now && other.priority < pod.priority;
+    let has_possible_victims = node.pods.iter().any(|other| is_possible_victim(other));
+    let without_victims = has_possible_victims.then(|| node.without(is_possible_victim).0);
+    let node = without_victims.as_ref().unwrap_or(node);
+
     let with_nominees = node.with_nominees(pod.priority);
     filter(pod, with_nominees.as_ref().unwrap_or(node)).is_empty()
 }
@@ -90,143 +110,210 @@ pub fn plan_preemption(
         return Err("not eligible due to preemptionPolicy=Never.".to_owned());
     }
     let nodes = cluster.nodes();
-    let unhelpful = || counted(nodes.len(), &HashMap::from([(NOT_HELPFUL, nodes.len())]));
-    let Ok(wants) = cluster.wants(pod) else { return Err(unhelpful()) };
-    let assessment = placer.assess(pod, cluster);
-    let minimums = assessment.minimums();
-    let may_help = |index: &usize| {
-        let local = &assessment.local(*index, cluster).refusals;
-        local.iter().all(Refusal::yields_to_preemption)
-            && (!local.is_empty()
-                || (assessment.check(*index, &minimums))
-                    .and_then(|()| cluster.volumes().filter(&wants, &nodes[*index]))
-                    .map_or_else(|refusal| refusal.yields_to_preemption(), |()| true))
+    let Ok(requirements) = cluster.claim_requirements(pod) else {
+        // No eviction can repair a problem with the pod's claims.
+        let reasons = HashMap::from([(NOT_HELPFUL, nodes.len())]);
+        return Err(no_nodes_available_message(nodes.len(), &reasons));
     };
-    let promising: Vec<usize> = (0..nodes.len()).filter(may_help).collect();
-    if !cluster.has_lower(pod.priority) && !promising.is_empty() {
-        let mut reasons = HashMap::from([(NO_VICTIMS, promising.len())]);
-        if promising.len() < nodes.len() {
-            reasons.insert(NOT_HELPFUL, nodes.len() - promising.len());
+
+    // Find the nodes on which evictions could help.
+    let assessment = placer.assessment_for(pod, cluster);
+    let promising_nodes = nodes_where_preemption_may_help(assessment, &requirements, cluster);
+    let unhelpful_count = nodes.len() - promising_nodes.len();
+
+    // Skip the search if the whole cluster has no pod with a lower priority.
+    if !cluster.has_pod_below_priority(pod.priority) && !promising_nodes.is_empty() {
+        let mut reasons = HashMap::from([(NO_VICTIMS, promising_nodes.len())]);
+        if unhelpful_count > 0 {
+            reasons.insert(NOT_HELPFUL, unhelpful_count);
         }
-        return Err(counted(nodes.len(), &reasons));
+        return Err(no_nodes_available_message(nodes.len(), &reasons));
     }
 
+    // Search each promising node for victims, and keep the candidate with the lowest cost.
     let mut reasons: HashMap<String, usize> = HashMap::new();
-    reasons.insert(NOT_HELPFUL.to_owned(), nodes.len() - promising.len());
-    let mut best = None::<Candidate>;
-    for index in promising {
-        if best.as_ref().is_some_and(|best| best.cost() < least_cost(pod, index, &nodes[index])) {
+    reasons.insert(NOT_HELPFUL.to_owned(), unhelpful_count);
+    let mut best: Option<CandidateNode> = None;
+    for index in promising_nodes {
+        let cannot_beat_best = best
+            .as_ref()
+            .is_some_and(|best| best.cost() < cost_lower_bound(pod, index, &nodes[index]));
+        if cannot_beat_best {
             continue;
         }
-        match victims(pod, index, assessment, &wants, cluster) {
+        match find_victims_on_node(pod, index, assessment, &requirements, cluster) {
             Ok(candidate) => {
                 if best.as_ref().is_none_or(|best| candidate.cost() < best.cost()) {
                     best = Some(candidate);
                 }
             }
-            Err(why) => why.into_iter().for_each(|why| *reasons.entry(why).or_default() += 1),
+            Err(node_reasons) => {
+                for reason in node_reasons {
+                    *reasons.entry(reason).or_default() += 1;
+                }
+            }
         }
     }
+
     let Some(best) = best else {
         reasons.retain(|_, count| *count > 0);
-        return Err(counted(nodes.len(), &reasons));
+        return Err(no_nodes_available_message(nodes.len(), &reasons));
     };
     Ok(Preemption { node: nodes[best.index].name().to_owned(), victims: best.victims })
 }
 
+/// Returns the indexes of the nodes that refuse the pod only for reasons that evictions can
+/// remove.
+fn nodes_where_preemption_may_help(
+    assessment: &Assessment,
+    requirements: &Wants<'_>,
+    cluster: &Cluster,
+) -> Vec<usize> {
+    let nodes = cluster.nodes();
+    let minimums = assessment.global_minimums();
+
+    let may_help = |index: usize| {
+        let refusals = &assessment.node_verdict(index, cluster).refusals;
+        if !refusals.is_empty() {
+            return refusals.iter().all(Refusal::yields_to_preemption);
+        }
+        if let Err(refusal) = assessment.check_inter_pod_rules(index, &minimums) {
+            return refusal.yields_to_preemption();
+        }
+        match cluster.volumes().filter(requirements, &nodes[index]) {
+            Ok(()) => true,
+            Err(refusal) => refusal.yields_to_preemption(),
+        }
+    };
+    (0..nodes.len()).filter(|index| may_help(*index)).collect()
+}
 /// A node with the pods that would have to go, the most important one first.
-struct Candidate {
+struct CandidateNode {
     index: usize,
     /// Victims whose eviction violates a disruption budget.
-    violations: usize,
+    budget_violations: usize,
     victims: Vec<Arc<PodInfo>>,
 }
 
 /// The cost of a [`Candidate`]. The lowest wins.
-type Cost = (usize, i64, i64, usize, Reverse<i64>, usize);
+type PreemptionCost = (usize, i64, i64, usize, Reverse<i64>, usize);
 
-impl Candidate {
+impl CandidateNode {
     /// Upstream's order: the fewest violated budgets, the lowest highest priority,
     /// the lowest sum of priorities, the fewest victims, and the most important
     /// victims that started last. Then the first name.
-    fn cost(&self) -> Cost {
-        let highest = self.victims.first().map(|pod| pod.priority);
-        // Shifted to be positive, so that more victims never cost less.
-        let shifted = |pod: &Arc<PodInfo>| i64::from(pod.priority) + i64::from(i32::MAX) + 1;
-        let most_important = self.victims.iter().filter(|pod| Some(pod.priority) == highest);
+    fn cost(&self) -> PreemptionCost {
+        let highest_priority = self.victims.first().map(|pod| pod.priority);
+
+        // Priorities can be negative. They are shifted into the non-negative range, so that an
+        // additional victim never lowers the sum.
+        let shifted_priority =
+            |pod: &Arc<PodInfo>| i64::from(pod.priority) + i64::from(i32::MAX) + 1;
+        let priority_sum = self.victims.iter().map(shifted_priority).sum();
+
+        let most_important =
+            self.victims.iter().filter(|pod| Some(pod.priority) == highest_priority);
+        let earliest_start = most_important.map(|pod| pod.started).min().unwrap_or(i64::MAX);
+
         (
-            self.violations,
-            highest.map_or(i64::MIN, i64::from),
-            self.victims.iter().map(shifted).sum(),
+            self.budget_violations,
+            highest_priority.map_or(i64::MIN, i64::from),
+            priority_sum,
             self.victims.len(),
-            Reverse(most_important.map(|pod| pod.started).min().unwrap_or(i64::MAX)),
+            Reverse(earliest_start),
             self.index,
         )
     }
 }
 
 /// A lower bound for the cost of a node, which spares most nodes the search for victims.
-fn least_cost(pod: &PodInfo, index: usize, node: &NodeInfo) -> Cost {
-    let least = |may_go: &dyn Fn(&PodInfo) -> bool| {
-        node.pods.iter().filter(|other| may_go(other)).max_by_key(|other| importance(other))
+fn cost_lower_bound(pod: &PodInfo, index: usize, node: &NodeInfo) -> PreemptionCost {
+    let least_important_pod = |is_eligible: &dyn Fn(&PodInfo) -> bool| {
+        let eligible_pods = node.pods.iter().filter(|other| is_eligible(other));
+        eligible_pods.max_by_key(|other| importance_sort_key(other))
     };
-    let cost = |victims| Candidate { index, violations: 0, victims }.cost();
-    // Pods that are ending may make enough room.
-    let is_ending = node.pods.iter().any(|other| other.terminating);
-    let Some(last) = least(&|_| true).filter(|_| !is_ending) else { return cost(Vec::new()) };
-    if !is_full_without(pod, node, last) {
-        return cost(vec![last.clone()]);
+    let cost_of_evicting = |victims| CandidateNode { index, budget_violations: 0, victims }.cost();
+
+    // Terminating pods may free enough room, so that no victim is needed.
+    if node.pods.iter().any(|other| other.terminating) {
+        return cost_of_evicting(Vec::new());
     }
-    // Either one pod goes that is large enough, or at least two.
-    let large = least(&|other| !is_full_without(pod, node, other));
-    let second = least(&|other| !std::ptr::eq(other, &**last));
-    let two = cost(second.into_iter().chain([last]).cloned().collect());
-    large.map_or(two, |large| cost(vec![large.clone()]).min(two))
+
+    // The cheapest preemption would evict only the least important pod.
+    let Some(cheapest) = least_important_pod(&|_| true) else {
+        return cost_of_evicting(Vec::new());
+    };
+    if !lacks_room_even_without(pod, node, cheapest) {
+        return cost_of_evicting(vec![cheapest.clone()]);
+    }
+
+    // That pod frees too little room. So the victims are either one pod that is large enough, or
+    // at least two pods.
+    let large_enough = least_important_pod(&|other| !lacks_room_even_without(pod, node, other));
+    let second_cheapest = least_important_pod(&|other| !std::ptr::eq(other, &**cheapest));
+    let two_victims = second_cheapest.into_iter().chain([cheapest]).cloned().collect();
+    let cost_of_two = cost_of_evicting(two_victims);
+    match large_enough {
+        Some(victim) => cost_of_evicting(vec![victim.clone()]).min(cost_of_two),
+        None => cost_of_two,
+    }
 }
 
 /// Order of importance, which decides who is spared first: priority, then age.
-fn importance(pod: &Arc<PodInfo>) -> (Reverse<i32>, i64) {
+fn importance_sort_key(pod: &Arc<PodInfo>) -> (Reverse<i32>, i64) {
     (Reverse(pod.priority), pod.started)
 }
 
 /// The fewest victims on a node, or the reasons why there are none.
-fn victims(
+fn find_victims_on_node(
     pod: &Arc<PodInfo>,
     index: usize,
     assessment: &mut Assessment,
-    wants: &Wants<'_>,
+    requirements: &Wants<'_>,
     cluster: &Cluster,
-) -> Result<Candidate, Vec<String>> {
-    let real = &cluster.nodes()[index];
-    if !real.pods.iter().any(|other| other.priority < pod.priority) {
+) -> Result<CandidateNode, Vec<String>> {
+    let real_node = &cluster.nodes()[index];
+    let has_lower_priority = |other: &PodInfo| other.priority < pod.priority;
+    if !real_node.pods.iter().any(|other| has_lower_priority(other)) {
         return Err(vec![NO_VICTIMS.to_owned()]);
     }
-    let (mut node, lower) = real.without(|other| other.priority < pod.priority);
-    let mut fits = |node: &NodeInfo| {
-        assessment.dry_run(index, node, cluster)?;
-        cluster.volumes().filter(wants, node).map_err(|refusal| vec![refusal])
+
+    let mut check_fit = |node: &NodeInfo| -> Result<(), Vec<Refusal>> {
+        assessment.check_simulated_node(index, node, cluster)?;
+        cluster.volumes().filter(requirements, node).map_err(|refusal| vec![refusal])
     };
-    let result = fits(&node).map(|()| {
-        let mut live: Vec<_> = lower.into_iter().filter(|pod| !pod.terminating).collect();
-        live.sort_by_key(importance);
-        let violated = cluster.budgets().violated_by(live.iter().map(AsRef::as_ref));
-        let (protected, others): (Vec<_>, Vec<_>) =
-            live.into_iter().zip(violated).partition(|(_, violated)| *violated);
-        let mut violations = 0;
-        let mut victims = Vec::new();
-        for (other, violated) in protected.into_iter().chain(others) {
-            node.add(other.clone());
-            if fits(&node).is_err() {
-                node.remove(&other.uid);
-                violations += usize::from(violated);
-                victims.push(other);
-            }
+
+    // Remove all pods of lower priority. If the pod still does not fit, preemption cannot help.
+    let (mut simulated_node, removed_pods) = real_node.without(has_lower_priority);
+    if let Err(refusals) = check_fit(&simulated_node) {
+        assessment.undo_simulation(index, cluster);
+        return Err(refusals.iter().map(ToString::to_string).collect());
+    }
+
+    // Decide in which order to spare the removed pods. Terminating pods need not be spared. Pods
+    // whose eviction would violate a disruption budget come first.
+    let mut live_pods: Vec<_> =
+        removed_pods.into_iter().filter(|other| !other.terminating).collect();
+    live_pods.sort_by_key(importance_sort_key);
+    let violations = cluster.budgets().violated_by(live_pods.iter().map(AsRef::as_ref));
+    let (protected, unprotected): (Vec<_>, Vec<_>) =
+        live_pods.into_iter().zip(violations).partition(|(_, violates_budget)| *violates_budget);
+
+    // Put the pods back one by one. A pod becomes a victim if the new pod no longer fits beside it.
+    let mut budget_violations = 0;
+    let mut victims = Vec::new();
+    for (other, violates_budget) in protected.into_iter().chain(unprotected) {
+        simulated_node.add(other.clone());
+        if check_fit(&simulated_node).is_err() {
+            simulated_node.remove(&other.uid);
+            budget_violations += usize::from(violates_budget);
+            victims.push(other);
         }
-        victims.sort_by_key(importance);
-        Candidate { index, violations, victims }
-    });
-    assessment.restore(index, cluster);
-    result.map_err(|refusals| refusals.iter().map(ToString::to_string).collect())
+    }
+    victims.sort_by_key(importance_sort_key);
+
+    assessment.undo_simulation(index, cluster);
+    Ok(CandidateNode { index, budget_violations, victims })
 }
 
 #[cfg(test)]

@@ -1,6 +1,7 @@
 //! Assumed pods that wait for their claims, as in upstream's pre-bind phase: writes the choices,
 //! reports obstacles, and binds the pods.
 
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -8,105 +9,166 @@ use skiff_api::scheduling::{Explanation, Verdict};
 use skiff_client::chain;
 use tracing::debug;
 
-use super::writes::Lane;
+use super::writes::WriteLane;
 use super::{Scheduler, Update};
-use crate::bind::Nomination;
-use crate::cluster::PodInfo;
-use crate::filter::rules_out;
+use crate::bind::NominationChange;
+use crate::cluster::{NodeInfo, PodInfo};
+use crate::filter::refuses_despite_preemption;
 use crate::volumes::Choice;
-use crate::volumes::obstacle::{Obstacle, PROVISION_TIMEOUT, START_TIMEOUT};
+use crate::volumes::obstacle::{ClaimObstacle, PROVISION_TIMEOUT, START_TIMEOUT};
 
+/// The assumed pods that cannot be bound until their claims are bound.
+#[derive(Default)]
+pub(super) struct WaitingForClaims {
+    /// The waiting pods, by UID.
+    pub(super) pods: HashMap<String, WaitingPod>,
+    /// The next time at which one of the pods may have waited too long for a provisioner.
+    pub(super) next_check: Option<Instant>,
+}
+
+/// An assumed pod that waits for its claims to be bound.
 #[derive(Clone)]
 pub(super) struct WaitingPod {
     pod: Arc<PodInfo>,
+    /// The name of the node on which the pod is assumed.
     node: String,
+    /// The time at which the pod began to wait.
     since: Instant,
 }
 
 impl Scheduler {
-    /// Writes the choice for the pod's claims, and lets it wait for them.
-    pub(super) fn pre_bind(&mut self, pod: Arc<PodInfo>, node: String, choices: Vec<Choice>) {
+    /// Chooses a volume or a node for each unbound claim of `pod`, and reserves these choices in
+    /// the cache. Returns the choices, or `None` if the pod need not wait for any claim.
+    pub(super) fn assume_volumes(&mut self, pod: &PodInfo, node_name: &str) -> Option<Vec<Choice>> {
+        let requirements = self.cluster.claim_requirements(pod).unwrap_or_default();
+        let must_wait = requirements.must_wait();
+        let choices = match self.cluster.node(node_name) {
+            Some(node) => self.cluster.volumes().choose(&requirements, node).unwrap_or_default(),
+            None => Vec::new(),
+        };
+
+        self.cluster.volumes_mut().assume(node_name, &choices);
+        must_wait.then_some(choices)
+    }
+
+    /// Lets the assumed `pod` wait for its claims, and writes the `choices` for these claims in the
+    /// background.
+    pub(super) fn start_binding_claims(
+        &mut self,
+        pod: Arc<PodInfo>,
+        node: String,
+        choices: Vec<Choice>,
+    ) {
         let since = Instant::now();
-        self.waiting.insert(pod.uid.clone(), WaitingPod { pod: pod.clone(), node, since });
-        self.schedule_check(since);
+        let waiting_pod = WaitingPod { pod: pod.clone(), node, since };
+        self.waiting_for_claims.pods.insert(pod.uid.clone(), waiting_pod);
+        self.schedule_provisioner_check(since);
+
+        // There may be no new choice to write, for example if another pod has the same claims.
         if choices.is_empty() {
             return;
         }
+
         let updates_tx = self.updates_tx.clone();
-        self.writes.start(Lane::Usual, pod, |binder, pod| async move {
+        self.writes.start_write(WriteLane::Normal, pod, |binder, pod| async move {
             if let Err(error) = binder.bind_volumes(&choices).await {
                 debug!(pod = %pod.name, namespace = %pod.namespace, error = chain(&error), "choice of volumes refused");
                 let claims = choices.iter().map(Choice::claim).collect();
                 // A closed channel means that the scheduler is stopping.
-                let _ = updates_tx.send(Update::NotChosen(pod, claims)).await;
+                let _ = updates_tx.send(Update::VolumeChoiceFailed(pod, claims)).await;
             }
         });
     }
 
     /// Binds waiting pods whose claims are bound. Schedules those again whose
     /// claims cannot be bound on their node, or whose node has been cordoned or tainted meanwhile.
-    pub(super) fn bind_waiting(&mut self) {
-        let waiting: Vec<_> = self.waiting.values().cloned().collect();
-        self.next_check = None;
-        for WaitingPod { pod, node, since } in waiting {
-            // Bind the pod if its claims are bound and its node still suits it.
-            let volumes = self.cluster.volumes();
-            let wants = self.cluster.wants(&pod);
-            let here = self.cluster.node(&node).filter(|node| !rules_out(&pod, node));
-            let served = wants.as_ref().is_ok_and(|wants| {
-                !wants.must_wait() && here.is_some_and(|node| volumes.filter(wants, node).is_ok())
-            });
-            if served {
-                self.waiting.remove(&pod.uid);
-                self.bind(pod, node);
-                continue;
-            }
+    pub(super) fn check_pods_waiting_for_claims(&mut self) {
+        // Each pod that still waits sets the time of the next check again.
+        self.waiting_for_claims.next_check = None;
 
-            // Otherwise report why it waits. If waiting is futile, it gives up its node.
-            let is_over = !volumes.is_binding(&pod) || here.is_none();
-            self.schedule_check(since);
-            if let Some(obstacle) = self.obstacle(&pod) {
-                self.report(&pod, obstacle.to_string(), Nomination::Keep);
-            }
-            if is_over {
-                self.waiting.remove(&pod.uid);
-                self.free(&pod.uid);
-                self.queue.back_off(pod, Instant::now());
-            }
+        let waiting_pods: Vec<_> = self.waiting_for_claims.pods.values().cloned().collect();
+        for waiting_pod in waiting_pods {
+            self.check_waiting_pod(waiting_pod);
         }
     }
 
-    /// Sets the time at which a silent provisioner of a pod that waits `since` is looked at.
-    fn schedule_check(&mut self, since: Instant) {
-        let times = [START_TIMEOUT, PROVISION_TIMEOUT].map(|wait| skiff_clock::after(since, wait));
-        let next = times.into_iter().find(|time| *time > Instant::now());
-        self.next_check = self.next_check.into_iter().chain(next).min();
+    /// Binds one pod that waits for its claims, lets the pod wait longer, or returns the pod to the
+    /// queue.
+    fn check_waiting_pod(&mut self, waiting_pod: WaitingPod) {
+        let WaitingPod { pod, node: node_name, since } = waiting_pod;
+        let node = self.cluster.node(&node_name);
+        let suitable_node = node.filter(|node| !refuses_despite_preemption(&pod, node));
+
+        // Bind the pod if its node still suits it, and all its claims are ready on that node.
+        if suitable_node.is_some_and(|node| self.are_claims_ready(&pod, node)) {
+            self.waiting_for_claims.pods.remove(&pod.uid);
+            self.start_binding(pod, node_name);
+            return;
+        }
+
+        // Waiting makes sense only while the node suits the pod, and a claim is still being bound.
+        let should_keep_waiting =
+            suitable_node.is_some() && self.cluster.volumes().has_claim_being_bound(&pod);
+
+        // Tell the user if a claim has a problem.
+        self.schedule_provisioner_check(since);
+        if let Some(obstacle) = self.claim_obstacle(&pod) {
+            self.report_if_changed(&pod, obstacle.to_string(), NominationChange::Keep);
+        }
+
+        // If waiting cannot succeed, free the pod's room, and schedule the pod again later.
+        if !should_keep_waiting {
+            self.waiting_for_claims.pods.remove(&pod.uid);
+            self.free_room_of_pod(&pod.uid);
+            self.queue.back_off(pod, Instant::now());
+        }
     }
 
-    pub(super) fn obstacle(&self, pod: &PodInfo) -> Option<Obstacle> {
-        let waited = self.waiting.get(&pod.uid).map_or(Duration::ZERO, |one| one.since.elapsed());
-        self.cluster.volumes().obstacle(pod, self.cluster.nodes(), waited)
+    /// Returns `true` if all claims of `pod` are bound, and the pod can use them on `node`.
+    fn are_claims_ready(&self, pod: &PodInfo, node: &NodeInfo) -> bool {
+        let Ok(requirements) = self.cluster.claim_requirements(pod) else { return false };
+        !requirements.must_wait() && self.cluster.volumes().filter(&requirements, node).is_ok()
+    }
+
+    /// Sets the time at which a silent provisioner of a pod that waits `since` is looked at.
+    fn schedule_provisioner_check(&mut self, waiting_since: Instant) {
+        let timeouts = [START_TIMEOUT, PROVISION_TIMEOUT];
+        let deadlines = timeouts.map(|timeout| skiff_clock::after(waiting_since, timeout));
+        let next_deadline = deadlines.into_iter().find(|deadline| *deadline > Instant::now());
+        let Some(deadline) = next_deadline else { return };
+
+        // All waiting pods share one timer, which is set to the earliest deadline.
+        if self.waiting_for_claims.next_check.is_none_or(|next_check| deadline < next_check) {
+            self.waiting_for_claims.next_check = Some(deadline);
+        }
+    }
+
+    pub(super) fn claim_obstacle(&self, pod: &PodInfo) -> Option<ClaimObstacle> {
+        let waited = match self.waiting_for_claims.pods.get(&pod.uid) {
+            Some(waiting_pod) => waiting_pod.since.elapsed(),
+            None => Duration::ZERO,
+        };
+        self.cluster.volumes().find_obstacle(pod, self.cluster.nodes(), waited)
     }
 
     /// Explains the pod if it waits for its claims.
-    pub(super) fn explain_waiting(&self, uid: &str) -> Option<Explanation> {
-        let WaitingPod { pod, node, .. } = self.waiting.get(uid)?;
-        let (verdict, message, changes) = match self.obstacle(pod) {
-            Some(found) => (Verdict::Unschedulable, found.cause, vec![found.fix]),
-            None => {
-                (Verdict::Schedulable, format!("Waiting for its volumes on {node}."), Vec::new())
-            }
-        };
-        let node = Some(node.clone());
-        let nodes = self.cluster.nodes().len();
-        Some(Explanation {
-            verdict,
-            message,
-            changes,
-            node,
-            nodes,
+    pub(super) fn explain_wait_for_claims(&self, uid: &str) -> Option<Explanation> {
+        let WaitingPod { pod, node, .. } = self.waiting_for_claims.pods.get(uid)?;
+        let mut explanation = Explanation {
+            node: Some(node.clone()),
+            nodes: self.cluster.nodes().len(),
             fitting: 1,
             ..Default::default()
-        })
+        };
+
+        if let Some(obstacle) = self.claim_obstacle(pod) {
+            explanation.verdict = Verdict::Unschedulable;
+            explanation.message = obstacle.cause;
+            explanation.changes = vec![obstacle.fix];
+        } else {
+            explanation.verdict = Verdict::Schedulable;
+            explanation.message = format!("Waiting for its volumes on {node}.");
+        }
+        Some(explanation)
     }
 }

@@ -16,62 +16,62 @@ use skiff_api::volume::is_built_in;
 use skiff_client::Change;
 use skiff_panics::{Work, catch};
 
-use super::quarantine::{Quarantine, Subject};
-use super::{Question, Rebuild, Scheduler, Synced, Update};
+use super::quarantine::{Quarantine, QuarantineSubject};
+use super::{Question, RebuildReason, Scheduler, SyncedKinds, Update};
 use crate::SCHEDULER_NAME;
-use crate::bind::is_refused;
+use crate::bind::is_reported_unschedulable;
 use crate::changes::Changes;
 use crate::cluster::PodInfo;
-use crate::explain::explain;
-use crate::pod_info::controller;
+use crate::explain::explain_pod;
+use crate::pod_info::controlling_owner;
 use crate::queue::Queue;
-use crate::volumes::{Volumes, is_bound};
+use crate::volumes::{ClaimKey, Volumes, is_bound};
 
 /// Functions that apply the events of one storage kind to the cache.
-struct StorageKind<K> {
-    synced: fn(&mut Synced) -> &mut bool,
+struct StorageHandlers<K> {
+    synced_flag: fn(&mut SyncedKinds) -> &mut bool,
     clear: fn(&mut Volumes),
     upsert: fn(&mut Volumes, K),
     remove: fn(&mut Volumes, &K),
 }
 
-const CLAIMS: StorageKind<PersistentVolumeClaim> = StorageKind {
-    synced: |synced| &mut synced.claims,
+const CLAIM_HANDLERS: StorageHandlers<PersistentVolumeClaim> = StorageHandlers {
+    synced_flag: |synced| &mut synced.claims,
     clear: Volumes::clear_claims,
     upsert: Volumes::upsert_claim,
     remove: Volumes::remove_claim,
 };
 
-const VOLUMES: StorageKind<PersistentVolume> = StorageKind {
-    synced: |synced| &mut synced.volumes,
+const VOLUME_HANDLERS: StorageHandlers<PersistentVolume> = StorageHandlers {
+    synced_flag: |synced| &mut synced.volumes,
     clear: Volumes::clear_volumes,
     upsert: Volumes::upsert_volume,
     remove: Volumes::remove_volume,
 };
 
-const CLASSES: StorageKind<StorageClass> = StorageKind {
-    synced: |synced| &mut synced.classes,
+const CLASS_HANDLERS: StorageHandlers<StorageClass> = StorageHandlers {
+    synced_flag: |synced| &mut synced.classes,
     clear: Volumes::clear_classes,
     upsert: Volumes::upsert_class,
     remove: Volumes::remove_class,
 };
 
 /// The new or changed object. A deletion is never left out.
-fn put<K>(change: &Change<K>) -> Option<&K> {
+fn upserted_object<K>(change: &Change<K>) -> Option<&K> {
     if let Change::Put(object) = change { Some(object) } else { None }
 }
 
 impl Update {
-    fn subject(&self) -> Option<Subject> {
+    fn quarantine_subject(&self) -> Option<QuarantineSubject> {
         match self {
-            Self::Pod(change) => Subject::pod(put(change)?),
-            Self::Node(change) => Subject::of(put(change)?),
-            Self::Namespace(change) => Subject::of(put(change)?),
-            Self::Claim(change) => Subject::of(put(change)?),
-            Self::Volume(change) => Subject::of(put(change)?),
-            Self::Class(change) => Subject::of(put(change)?),
-            Self::Budget(change) => Subject::of(put(change)?),
-            Self::Question(question) => Subject::pod(&question.pod),
+            Self::Pod(change) => QuarantineSubject::for_pod(upserted_object(change)?),
+            Self::Node(change) => QuarantineSubject::for_object(upserted_object(change)?),
+            Self::Namespace(change) => QuarantineSubject::for_object(upserted_object(change)?),
+            Self::Claim(change) => QuarantineSubject::for_object(upserted_object(change)?),
+            Self::Volume(change) => QuarantineSubject::for_object(upserted_object(change)?),
+            Self::Class(change) => QuarantineSubject::for_object(upserted_object(change)?),
+            Self::Budget(change) => QuarantineSubject::for_object(upserted_object(change)?),
+            Self::Question(question) => QuarantineSubject::for_pod(&question.pod),
             _ => None,
         }
     }
@@ -79,137 +79,246 @@ impl Update {
 
 impl Scheduler {
     /// Applies an update, unless its object is in quarantine.
-    pub(super) fn handle_guarded(
+    pub(super) fn apply_unless_quarantined(
         &mut self,
         update: Update,
         quarantine: &Quarantine,
-    ) -> Result<(), Rebuild> {
-        // A pod in both the cache and the queue is assumed, and a new list may miss its binding.
-        if matches!(&update, Update::Pod(change) if matches!(**change, Change::Listing))
-            && self.cluster.pods().any(|pod| self.queue.get(&pod.uid).is_some())
-        {
-            return Err(Rebuild::AfterWrites);
+    ) -> Result<(), RebuildReason> {
+        // A new list of pods may miss the bindings that are still being written. The cache would
+        // then show the room of these pods as free.
+        let starts_new_pod_list =
+            matches!(&update, Update::Pod(change) if matches!(**change, Change::Listing));
+        if starts_new_pod_list && self.has_assumed_pods() {
+            return Err(RebuildReason::RelistDuringBindings);
         }
-        match update.subject() {
-            Some(subject) if quarantine.holds(&subject) => {}
-            Some(subject) => {
-                catch(Work::Scheduling, || subject.name.clone(), || self.handle(update))
-                    .map_err(|_| Rebuild::Without(subject))?
-            }
-            None => self.handle(update),
+
+        let Some(subject) = update.quarantine_subject() else {
+            self.apply_update(update);
+            return Ok(());
+        };
+        if quarantine.contains(&subject) {
+            return Ok(());
         }
-        Ok(())
+
+        // If the update causes a panic, the cache is rebuilt without the update's object.
+        let result = catch(Work::Scheduling, || subject.name.clone(), || self.apply_update(update));
+        result.map_err(|_| RebuildReason::PanicOnObject(subject))
     }
 
-    pub(super) fn handle(&mut self, update: Update) {
-        self.start_watches(&update);
+    /// Returns `true` if any pod is assumed. Only assumed pods are in both the cache and the queue.
+    fn has_assumed_pods(&self) -> bool {
+        self.cluster.pods().any(|pod| self.queue.contains(&pod.uid))
+    }
+
+    /// Passes an update to the handler for its kind.
+    pub(super) fn apply_update(&mut self, update: Update) {
+        self.start_optional_watches(&update);
+
         match update {
-            Update::Pod(change) => self.handle_pod(*change),
-            Update::Node(change) => self.handle_node(*change),
-            Update::Namespace(change) => self.handle_namespace(*change),
-            Update::Claim(change) => self.handle_storage(*change, &CLAIMS),
-            Update::Volume(change) => self.handle_storage(*change, &VOLUMES),
-            Update::Class(change) => self.handle_storage(*change, &CLASSES),
+            Update::Pod(change) => self.handle_pod_change(*change),
+            Update::Node(change) => self.handle_node_change(*change),
+            Update::Namespace(change) => self.handle_namespace_change(*change),
+            Update::Budget(change) => self.handle_budget_change(*change),
+            Update::Service(change) => self.cluster.services.apply(*change),
+
+            Update::Claim(change) => self.handle_storage_change(*change, &CLAIM_HANDLERS),
+            Update::Volume(change) => self.handle_storage_change(*change, &VOLUME_HANDLERS),
+            Update::Class(change) => self.handle_storage_change(*change, &CLASS_HANDLERS),
             Update::Csi(change) => {
                 self.cluster.volumes_mut().csi.apply(change);
                 self.synced.lacks_csi = !self.cluster.volumes().csi.is_listed();
-                self.changes = self.changes | Changes::STORAGE;
+                self.changes.record(Changes::STORAGE);
             }
             Update::ClaimEvent(change) => {
                 self.cluster.volumes_mut().record_event(&change);
-                self.changes = self.changes | Changes::STORAGE;
+                self.changes.record(Changes::STORAGE);
             }
-            Update::Budget(change) => self.handle_budget(*change),
-            Update::Service(change) => self.cluster.services.apply(*change),
             Update::ResourceClaim(change) => {
-                if self.cluster.resource_claims.claims.apply(*change) {
-                    self.changes = self.changes | Changes::STORAGE;
+                let is_new_claim = self.cluster.resource_claims.claims.apply(*change);
+                if is_new_claim {
+                    self.changes.record(Changes::STORAGE);
                 }
             }
             Update::ClaimTemplate(change) => {
-                if self.cluster.resource_claims.templates.apply(*change) {
-                    self.changes = self.changes | Changes::STORAGE;
+                let is_new_template = self.cluster.resource_claims.templates.apply(*change);
+                if is_new_template {
+                    self.changes.record(Changes::STORAGE);
                 }
             }
-            Update::Question(Question { pod, answer_tx }) => {
-                let uid = pod.metadata.uid.as_deref().unwrap_or_default();
-                let reported = self.queue.reported(uid).map(str::to_owned);
-                let waiting = self.explain_waiting(uid);
-                let placer = &mut self.placer;
-                let cluster = &mut self.cluster;
-                let answer = if let Some(waiting) = waiting {
-                    waiting
-                } else if self.synced.all() {
-                    explain(&pod, reported.as_deref(), &self.decisions, placer, cluster)
-                } else {
-                    let message =
-                        "The scheduler has just started and reads the cluster. Ask again.";
-                    Explanation { message: message.to_owned(), ..Explanation::default() }
-                };
-                // An error means that nobody waits for the answer any more.
-                let _ = answer_tx.send(answer);
+
+            Update::Question(question) => self.answer_question(question),
+
+            Update::BindingFailed(pod) => self.handle_failed_binding(pod),
+            Update::VolumeChoiceFailed(pod, claims) => {
+                self.handle_failed_volume_choice(pod, claims)
             }
-            Update::NotChosen(pod, claims) => {
-                self.cluster.volumes_mut().forget_assumed(claims);
-                self.changes = self.changes | Changes::STORAGE;
-                if self.waiting.remove(&pod.uid).is_some() {
-                    self.free(&pod.uid);
-                    self.queue.back_off(pod, Instant::now());
-                }
-            }
-            Update::NotReported(pod) => self.queue.forget_report(&pod.uid),
-            // The watch has shown its binding or its deletion.
-            Update::NotBound(pod) if self.queue.get(&pod.uid).is_none() => {}
-            Update::NotBound(pod) => {
-                self.free(&pod.uid);
-                self.queue.back_off(pod, Instant::now());
-            }
-            Update::NotEvicted(pod, victim) => {
-                // Unless its deletion was seen, the victim stays.
-                if self.evicting.remove(&victim.uid).is_some() {
-                    self.cluster.upsert_pod(victim);
-                }
-                if self.queue.get(&pod.uid).is_some()
-                    && self.cluster.pods_by_uid(&pod.uid).is_none()
-                {
-                    self.queue.back_off(pod, Instant::now());
-                }
-            }
+            Update::EvictionFailed(pod, victim) => self.handle_failed_eviction(pod, victim),
+            Update::ReportFailed(pod) => self.queue.forget_report(&pod.uid),
         }
     }
 
-    /// Starts the watches that only clusters with such an object need.
-    fn start_watches(&mut self, update: &Update) {
-        let has_driver = match update {
-            Update::Class(change) => put(change).is_some_and(|one| !is_built_in(&one.provisioner)),
-            Update::Volume(change) => put(change).and_then(csi::source).is_some(),
-            _ => false,
-        };
-        if has_driver {
-            self.needs_csi.cancel();
-            self.synced.lacks_csi = !self.cluster.volumes().csi.is_listed();
-        }
-        if matches!(update, Update::Claim(change) if put(change).is_some_and(|one| !is_bound(one)))
-        {
-            self.needs_events.cancel();
-        }
-    }
-
-    fn handle_storage<K>(&mut self, change: Change<K>, kind: &StorageKind<K>) {
-        let volumes = self.cluster.volumes_mut();
+    /// Applies an event from the watch of pods to the cache and the queue.
+    fn handle_pod_change(&mut self, change: Change<Pod>) {
         match change {
             Change::Listing => {
-                (kind.clear)(volumes);
-                *(kind.synced)(&mut self.synced) = false;
+                self.synced.pods = false;
+                self.forget_all_pods();
             }
-            Change::Listed(_) => *(kind.synced)(&mut self.synced) = true,
-            Change::Put(object) => (kind.upsert)(volumes, object),
-            Change::Delete(object) => (kind.remove)(volumes, &object),
+            Change::Listed(_) => self.synced.pods = true,
+            Change::Put(pod) => self.upsert_pod(&pod),
+            Change::Delete(pod) => {
+                let uid = pod.metadata.uid.unwrap_or_default();
+                self.evicting.remove(&uid);
+                self.forget_pod(&uid);
+            }
         }
-        self.changes = self.changes | Changes::STORAGE;
     }
 
-    fn handle_budget(&mut self, change: Change<PodDisruptionBudget>) {
+    /// Puts a new or changed pod into the cache if the pod has a node, or into the queue if the pod
+    /// needs a node.
+    fn upsert_pod(&mut self, pod: &Pod) {
+        let Some(mut info) = PodInfo::of(pod) else { return };
+        self.shared_specs.share_spec(spec_sharing_group(pod), &mut info);
+
+        if info.node.is_some() {
+            self.upsert_bound_pod(info);
+            return;
+        }
+
+        // Skip pods that are meant for another scheduler, have scheduling gates or are terminating.
+        let scheduler_name = info.spec.scheduler_name.as_deref().unwrap_or(SCHEDULER_NAME);
+        if scheduler_name != SCHEDULER_NAME || has_scheduling_gates(pod) || info.terminating {
+            self.forget_pod(&info.uid);
+            return;
+        }
+
+        // A pod that has a node only in the cache is assumed. It waits for its claims or for its
+        // binding, so it must not be scheduled a second time.
+        let is_assumed = self.cluster.pods_by_uid(&info.uid).is_some();
+        if is_assumed {
+            self.queue.update_in_flight_pod(Arc::new(info));
+        } else {
+            self.upsert_pending_pod(pod, Arc::new(info));
+        }
+    }
+
+    /// Puts a pod that the API shows as bound into the cache. If the pod was assumed, the bound pod
+    /// replaces the assumed copy.
+    fn upsert_bound_pod(&mut self, mut pod: PodInfo) {
+        if pod.terminating {
+            // If the pod is the victim of a preemption, its eviction is now confirmed.
+            self.evicting.remove(&pod.uid);
+        } else if self.evicting.contains_key(&pod.uid) {
+            // The pod is a victim whose deletion is still being written. Keep it marked as a
+            // victim, so that no other preemption chooses the same pod.
+            pod.terminating = true;
+            pod.preempted = true;
+        }
+
+        // The pod needs no node any more. Another client may have bound it while it was still
+        // waiting for its claims, or while it was nominated for a node.
+        self.queue.remove(&pod.uid);
+        self.waiting_for_claims.pods.remove(&pod.uid);
+        if self.cluster.nominated_node(&pod.uid).is_some() {
+            self.free_room_of_pod(&pod.uid);
+        }
+
+        let cached_pod = self.cluster.pods_by_uid(&pod.uid);
+        self.changes.record(changes_caused_by_bound_pod(cached_pod, &pod));
+        self.cluster.upsert_pod(Arc::new(pod));
+    }
+
+    /// Puts a pod that needs a node into the queue. `info` is the reduced form of `pod`.
+    fn upsert_pending_pod(&mut self, pod: &Pod, info: Arc<PodInfo>) {
+        let uid = info.uid.clone();
+
+        // Keep the pod's nomination. If the pod is new to this scheduler, an earlier scheduler may
+        // have made room for the pod, and has then recorded the node in the pod's status.
+        let nominated_node = if self.queue.contains(&uid) {
+            self.cluster.nominated_node(&uid)
+        } else {
+            pod.status.as_ref().and_then(|status| status.nominated_node_name.as_deref())
+        };
+        let nominated_node = nominated_node.filter(|node| !node.is_empty()).map(str::to_owned);
+        if let Some(node) = nominated_node {
+            self.cluster.nominate(info.clone(), &node);
+        }
+
+        self.queue.upsert(info);
+        if is_reported_unschedulable(pod) {
+            self.queue.mark_reported(&uid);
+        }
+    }
+
+    /// Removes the pod with this UID from the queue, and frees the pod's room in the cache.
+    fn forget_pod(&mut self, uid: &str) {
+        self.queue.remove(uid);
+        self.waiting_for_claims.pods.remove(uid);
+        self.free_room_of_pod(uid);
+    }
+
+    /// Removes all pods from the cache and the queue, before the watch lists the pods again.
+    fn forget_all_pods(&mut self) {
+        let uids: Vec<String> = self.cluster.pods().map(|pod| pod.uid.clone()).collect();
+        for uid in &uids {
+            self.cluster.remove_pod(uid);
+        }
+        self.cluster.withdraw_all_nominations();
+
+        self.queue = Queue::default();
+        self.waiting_for_claims.pods.clear();
+        self.evicting.clear();
+    }
+
+    /// Applies an event from the watch of nodes to the cache.
+    fn handle_node_change(&mut self, change: Change<Node>) {
+        match change {
+            Change::Listing => {
+                self.synced.nodes = false;
+                let nodes = self.cluster.nodes();
+                let names: Vec<String> = nodes.iter().map(|node| node.name().to_owned()).collect();
+                for name in &names {
+                    self.cluster.remove_node(name);
+                }
+            }
+            Change::Listed(_) => {
+                self.synced.nodes = true;
+                self.changes.record(Changes::NODE);
+            }
+            Change::Put(node) => {
+                let affects_placement = self.cluster.upsert_node(&node);
+                if affects_placement {
+                    self.changes.record(Changes::NODE);
+                }
+            }
+            Change::Delete(node) => {
+                self.cluster.remove_node(&node.metadata.name.unwrap_or_default());
+                self.changes.record(Changes::NODE);
+            }
+        }
+    }
+
+    /// Applies an event from the watch of namespaces to the cache.
+    fn handle_namespace_change(&mut self, change: Change<Namespace>) {
+        match change {
+            Change::Listing => {}
+            Change::Listed(_) => self.synced.namespaces = true,
+            Change::Put(namespace) => {
+                // Affinity terms select namespaces by their labels. So new labels have the same
+                // effect as if the namespace's pods had been placed or removed.
+                let labels_changed = self.cluster.upsert_namespace(&namespace);
+                if labels_changed {
+                    self.changes.record(Changes::POD_PLACED | Changes::POD_GONE);
+                }
+            }
+            Change::Delete(namespace) => {
+                self.cluster.remove_namespace(&namespace.metadata.name.unwrap_or_default());
+            }
+        }
+    }
+
+    /// Applies an event from the watch of PodDisruptionBudgets to the cache.
+    fn handle_budget_change(&mut self, change: Change<PodDisruptionBudget>) {
         let budgets = self.cluster.budgets_mut();
         match change {
             Change::Listing => {
@@ -222,133 +331,136 @@ impl Scheduler {
         }
     }
 
-    fn handle_pod(&mut self, change: Change<Pod>) {
+    /// Applies an event from the watch of claims, volumes or StorageClasses to the cache.
+    fn handle_storage_change<K>(&mut self, change: Change<K>, handlers: &StorageHandlers<K>) {
+        let volumes = self.cluster.volumes_mut();
+        let is_synced = (handlers.synced_flag)(&mut self.synced);
         match change {
             Change::Listing => {
-                self.synced.pods = false;
-                let uids: Vec<String> = self.cluster.pods().map(|pod| pod.uid.clone()).collect();
-                uids.iter().for_each(|uid| {
-                    self.cluster.remove_pod(uid);
-                });
-                self.cluster.withdraw_all();
-                self.queue = Queue::default();
-                self.waiting.clear();
-                self.evicting.clear();
+                (handlers.clear)(volumes);
+                *is_synced = false;
             }
-            Change::Listed(_) => self.synced.pods = true,
-            Change::Put(pod) => self.upsert_pod(&pod),
-            Change::Delete(pod) => {
-                let uid = pod.metadata.uid.unwrap_or_default();
-                self.queue.remove(&uid);
-                self.waiting.remove(&uid);
-                self.evicting.remove(&uid);
-                self.free(&uid);
+            Change::Listed(_) => *is_synced = true,
+            Change::Put(object) => (handlers.upsert)(volumes, object),
+            Change::Delete(object) => (handlers.remove)(volumes, &object),
+        }
+        self.changes.record(Changes::STORAGE);
+    }
+
+    /// Starts an optional watch if `update` shows that the cluster needs this watch.
+    fn start_optional_watches(&mut self, update: &Update) {
+        // The kinds of CSI matter only if a StorageClass or a volume uses a CSI driver.
+        let uses_csi_driver = match update {
+            Update::Class(change) => {
+                upserted_object(change).is_some_and(|class| !is_built_in(&class.provisioner))
             }
+            Update::Volume(change) => upserted_object(change).and_then(csi::source).is_some(),
+            _ => false,
+        };
+        if uses_csi_driver {
+            self.optional_watches.start_csi_watches();
+            self.synced.lacks_csi = !self.cluster.volumes().csi.is_listed();
+        }
+
+        // The Events about claims matter only to explain why a claim is not bound.
+        if let Update::Claim(change) = update
+            && let Some(claim) = upserted_object(change)
+            && !is_bound(claim)
+        {
+            self.optional_watches.start_claim_event_watch();
         }
     }
 
-    fn handle_node(&mut self, change: Change<Node>) {
-        match change {
-            Change::Listing => {
-                self.synced.nodes = false;
-                let nodes = self.cluster.nodes().iter();
-                let names: Vec<String> = nodes.map(|node| node.name().to_owned()).collect();
-                names.iter().for_each(|name| self.cluster.remove_node(name));
-                return;
-            }
-            Change::Listed(_) => self.synced.nodes = true,
-            Change::Put(node) => {
-                if !self.cluster.upsert_node(&node) {
-                    return;
-                }
-            }
-            Change::Delete(node) => {
-                self.cluster.remove_node(&node.metadata.name.unwrap_or_default())
-            }
-        }
-        self.changes = self.changes | Changes::NODE;
+    /// Sends the explanation that a user has requested for a pod.
+    fn answer_question(&mut self, question: Question) {
+        let explanation = self.explanation_for(&question.pod);
+        // Sending fails only if the user no longer waits for the answer.
+        let _ = question.answer_tx.send(explanation);
     }
 
-    fn handle_namespace(&mut self, change: Change<Namespace>) {
-        match change {
-            Change::Listing => {}
-            Change::Listed(_) => self.synced.namespaces = true,
-            Change::Put(namespace) => {
-                // Affinity terms select namespaces by their labels.
-                if self.cluster.upsert_namespace(&namespace) {
-                    self.changes = self.changes | Changes::POD_PLACED | Changes::POD_GONE;
-                }
-            }
-            Change::Delete(namespace) => {
-                self.cluster.remove_namespace(&namespace.metadata.name.unwrap_or_default());
-            }
+    /// Explains why `pod` has its node, or why it has no node.
+    fn explanation_for(&mut self, pod: &Pod) -> Explanation {
+        let uid = pod.metadata.uid.as_deref().unwrap_or_default();
+        if let Some(explanation) = self.explain_wait_for_claims(uid) {
+            return explanation;
+        }
+
+        if !self.synced.are_all_listed() {
+            let message = "The scheduler has just started and reads the cluster. Ask again.";
+            return Explanation { message: message.to_owned(), ..Explanation::default() };
+        }
+
+        let last_message = self.queue.last_reported_message(uid);
+        explain_pod(pod, last_message, &self.decisions, &mut self.placer, &mut self.cluster)
+    }
+
+    /// Frees the room of an assumed pod whose binding failed, and schedules the pod again later.
+    fn handle_failed_binding(&mut self, pod: Arc<PodInfo>) {
+        // If the pod has left the queue, the watch has already shown its binding or its deletion.
+        if !self.queue.contains(&pod.uid) {
+            return;
+        }
+
+        self.free_room_of_pod(&pod.uid);
+        self.queue.back_off(pod, Instant::now());
+    }
+
+    /// Undoes the choices for the pod's `claims`, because the choices could not be written. If the
+    /// pod still waits for these claims, the pod is scheduled again later.
+    fn handle_failed_volume_choice(&mut self, pod: Arc<PodInfo>, claims: Vec<ClaimKey>) {
+        self.cluster.volumes_mut().forget_assumed(claims);
+        self.changes.record(Changes::STORAGE);
+
+        let was_waiting = self.waiting_for_claims.pods.remove(&pod.uid).is_some();
+        if was_waiting {
+            self.free_room_of_pod(&pod.uid);
+            self.queue.back_off(pod, Instant::now());
         }
     }
 
-    /// Sorts a new or changed pod into the cache or the queue.
-    fn upsert_pod(&mut self, pod: &Pod) {
-        let Some(mut info) = PodInfo::of(pod) else { return };
-        // A pod without an owner is often like the last one of its namespace.
-        let kin = controller(pod).map(|owner| &owner.uid).or(pod.metadata.namespace.as_ref());
-        self.specs.share(kin.map_or("", String::as_str), &mut info);
-        let gates = pod.spec.as_ref().and_then(|spec| spec.scheduling_gates.as_ref());
-        let gated = gates.is_some_and(|gates| !gates.is_empty());
-        let ours = info.spec.scheduler_name.as_deref().unwrap_or(SCHEDULER_NAME) == SCHEDULER_NAME;
-        if info.node.is_some() {
-            // It is bound: it leaves the queue, and replaces its assumed copy in the cache.
-            if info.terminating {
-                self.evicting.remove(&info.uid);
-            } else if self.evicting.contains_key(&info.uid) {
-                // The deletion follows.
-                (info.terminating, info.preempted) = (true, true);
-            }
-            self.queue.remove(&info.uid);
-            // Somebody else may have bound it.
-            self.waiting.remove(&info.uid);
-            if self.cluster.nominated_node(&info.uid).is_some() {
-                self.free(&info.uid);
-            }
-            self.changes = self.changes | changes_by(self.cluster.pods_by_uid(&info.uid), &info);
-            self.cluster.upsert_pod(Arc::new(info));
-        } else if !ours || gated || info.terminating {
-            // This scheduler must not place it.
-            self.queue.remove(&info.uid);
-            self.waiting.remove(&info.uid);
-            self.free(&info.uid);
-        } else if self.cluster.pods_by_uid(&info.uid).is_none() {
-            // It is pending: it joins the queue, and keeps its nomination.
-            let uid = info.uid.clone();
-            let info = Arc::new(info);
-            let nominated = match self.queue.get(&uid) {
-                Some(_) => self.cluster.nominated_node(&uid),
-                // An earlier scheduler has made room.
-                None => {
-                    pod.status.as_ref().and_then(|status| status.nominated_node_name.as_deref())
-                }
-            };
-            if let Some(node) = nominated.filter(|node| !node.is_empty()).map(str::to_owned) {
-                self.cluster.nominate(info.clone(), &node);
-            }
-            self.queue.upsert(info);
-            if is_refused(pod) {
-                self.queue.mark_reported(&uid);
-            }
-        } else {
-            // It is assumed, and waits for its claims or its binding.
-            self.queue.refresh(Arc::new(info));
+    /// Undoes the assumed eviction of `victim`, and schedules the preempting `pod` again later.
+    fn handle_failed_eviction(&mut self, pod: Arc<PodInfo>, victim: Arc<PodInfo>) {
+        // Count the victim as a running pod again, unless the watch has shown its deletion.
+        let is_victim_running = self.evicting.remove(&victim.uid).is_some();
+        if is_victim_running {
+            self.cluster.upsert_pod(victim);
+        }
+
+        let is_assumed_or_bound = self.cluster.pods_by_uid(&pod.uid).is_some();
+        if self.queue.contains(&pod.uid) && !is_assumed_or_bound {
+            self.queue.back_off(pod, Instant::now());
         }
     }
 }
 
+/// Returns the key of the group of pods that probably have the same spec as `pod`.
+///
+/// The key is the UID of the pod's controlling owner. A pod without an owner is often equal to the
+/// previous such pod in its namespace, so its key is the namespace.
+fn spec_sharing_group(pod: &Pod) -> &str {
+    match controlling_owner(pod) {
+        Some(owner) => &owner.uid,
+        None => pod.metadata.namespace.as_deref().unwrap_or_default(),
+    }
+}
+
+/// Returns `true` if the pod has `spec.schedulingGates`, which forbid scheduling the pod for now.
+fn has_scheduling_gates(pod: &Pod) -> bool {
+    let gates = pod.spec.as_ref().and_then(|spec| spec.scheduling_gates.as_ref());
+    gates.is_some_and(|gates| !gates.is_empty())
+}
+
 /// Changes for other pods by an event of a pod with a node.
-fn changes_by(before: Option<&Arc<PodInfo>>, pod: &PodInfo) -> Changes {
-    let Some(before) = before else { return Changes::POD_PLACED };
-    let mut changes = Changes::NONE;
-    if before.labels != pod.labels || before.node != pod.node {
-        changes = Changes::POD_PLACED | Changes::POD_GONE;
+fn changes_caused_by_bound_pod(old: Option<&Arc<PodInfo>>, new: &PodInfo) -> Changes {
+    let Some(old) = old else { return Changes::POD_PLACED };
+
+    // With other labels or on another node, the pod counts like a removed pod and a new pod.
+    if old.labels != new.labels || old.node != new.node {
+        return Changes::POD_PLACED | Changes::POD_GONE;
     }
-    if before.terminating != pod.terminating || before.requests != pod.requests {
-        changes = changes | Changes::POD_GONE;
+    // A pod that is terminating or was resized may leave room for another pod.
+    if old.terminating != new.terminating || old.requests != new.requests {
+        return Changes::POD_GONE;
     }
-    changes
+    Changes::NONE
 }

@@ -21,9 +21,12 @@ mod claims;
 mod events;
 mod nominees;
 mod quarantine;
+mod questions;
+mod refused_replicas;
 mod start;
 mod writes;
 
+pub use questions::{Explainer, Questions};
 pub use start::run;
 
 use std::collections::{HashMap, HashSet};
@@ -37,43 +40,43 @@ use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use k8s_openapi::api::resource::v1::{ResourceClaim, ResourceClaimTemplate};
 use k8s_openapi::api::storage::v1::StorageClass;
 use kube::Client;
-use skiff_api::scheduling::Explanation;
 use skiff_client::{Change, Recorder, RecorderOptions, chain};
 use skiff_panics::{Work, catch, subtask};
-use tokio::sync::{mpsc, oneshot};
-use tokio_util::sync::CancellationToken;
+use tokio::sync::mpsc;
 use tokio_util::task::AbortOnDropHandle;
 use tracing::{debug, info};
 
-use self::claims::WaitingPod;
-use self::quarantine::{Quarantine, Subject};
-use self::writes::{Lane, Writes};
-use crate::bind::{Binder, Nomination, Refused};
+use self::claims::WaitingForClaims;
+use self::nominees::PreemptionOutcome;
+use self::quarantine::{Quarantine, QuarantineSubject};
+use self::questions::Question;
+use self::refused_replicas::RefusedReplicas;
+use self::start::OptionalWatches;
+use self::writes::{BackgroundWrites, WriteLane};
+use crate::bind::{Binder, NominationChange, RefusalReport};
 use crate::changes::Changes;
 use crate::cluster::{Cluster, PodInfo};
-use crate::explain::Decisions;
+use crate::explain::RecentDecisions;
 use crate::filter::Refusal;
 use crate::metrics;
 use crate::place::{Placement, Placer, Unschedulable};
 use crate::pod_info::SharedSpecs;
-use crate::preempt::may_run;
+use crate::preempt::may_run_on_changed_nodes;
 use crate::queue::{Queue, QueueingHint};
 use crate::volumes::csi::CsiChange;
 use crate::volumes::{Choice, ClaimKey};
 
 /// Capacity of the event queue. When it is full, the watches wait.
-const EVENT_QUEUE: usize = 1024;
+const UPDATE_CHANNEL_CAPACITY: usize = 1024;
 /// Number of Events that may wait behind a burst of bindings. Further ones are dropped.
-const UNWRITTEN_EVENTS: usize = 16_384;
+const MAX_UNWRITTEN_EVENTS: usize = 16_384;
 /// Time spent on decisions before other tasks of the program may run. In a burst on 5,000 nodes
 /// their turn takes some 25 ms, so with a shorter slice pods arrive faster than they are placed.
 const TIME_SLICE: Duration = Duration::from_millis(10);
 /// Time spent on decisions before the updates are read again.
-const ROUND: Duration = Duration::from_millis(50);
+const MAX_ROUND_DURATION: Duration = Duration::from_millis(50);
 /// Number of changed nodes that are compared with every unschedulable pod.
 const MAX_CHECKED_NODES: usize = 256;
-/// Number of questions that wait for an answer. When it is reached, callers wait.
-const QUESTIONS: usize = 16;
 
 /// Updates from watches and from failed writes.
 enum Update {
@@ -92,59 +95,31 @@ enum Update {
     /// Somebody asks about a pod.
     Question(Question),
     /// The choice for a pod's claims was not written.
-    NotChosen(Arc<PodInfo>, Vec<ClaimKey>),
+    VolumeChoiceFailed(Arc<PodInfo>, Vec<ClaimKey>),
     /// The reason why a pod has no node was not written.
-    NotReported(Arc<PodInfo>),
+    ReportFailed(Arc<PodInfo>),
     /// A binding failed and may be tried again.
-    NotBound(Arc<PodInfo>),
+    BindingFailed(Arc<PodInfo>),
     /// A victim of this pod was not evicted.
-    NotEvicted(Arc<PodInfo>, Arc<PodInfo>),
+    EvictionFailed(Arc<PodInfo>, Arc<PodInfo>),
 }
 
 /// Reasons to discard the cached state.
 #[derive(Debug)]
-enum Rebuild {
+enum RebuildReason {
     /// Work on this object panicked.
-    Without(Subject),
+    PanicOnObject(QuarantineSubject),
     /// The quarantine of an object is over.
-    WithReleased,
+    QuarantineOver,
     /// Pods are listed again, and the list may miss bindings that are under way.
-    AfterWrites,
+    RelistDuringBindings,
     /// Something else panicked.
-    AfterPause,
-}
-
-/// A question why a pod has its node, or none.
-struct Question {
-    pod: Box<Pod>,
-    answer_tx: oneshot::Sender<Explanation>,
-}
-
-/// Asks a running scheduler about its decisions. Cheap to clone.
-#[derive(Clone)]
-pub struct Explainer(mpsc::Sender<Question>);
-
-/// Questions of [`Explainer`]s, for the scheduler.
-pub struct Questions(mpsc::Receiver<Question>);
-
-impl Explainer {
-    /// Creates both ends.
-    pub fn new() -> (Self, Questions) {
-        let (questions_tx, questions_rx) = mpsc::channel(QUESTIONS);
-        (Self(questions_tx), Questions(questions_rx))
-    }
-
-    /// Explains why `pod` has its node, or none. `None` if the scheduler has ended.
-    pub async fn explain(&self, pod: Pod) -> Option<Explanation> {
-        let (answer_tx, answer_rx) = oneshot::channel();
-        self.0.send(Question { pod: Box::new(pod), answer_tx }).await.ok()?;
-        answer_rx.await.ok()
-    }
+    OtherPanic,
 }
 
 /// Kinds whose initial list is complete. Decisions wait for all of them.
 #[derive(Default)]
-struct Synced {
+struct SyncedKinds {
     pods: bool,
     nodes: bool,
     namespaces: bool,
@@ -156,270 +131,336 @@ struct Synced {
     lacks_csi: bool,
 }
 
-impl Synced {
-    fn all(&self) -> bool {
-        let storage = self.claims && self.volumes && self.classes && !self.lacks_csi;
-        self.pods && self.nodes && self.namespaces && storage && self.budgets
+impl SyncedKinds {
+    fn are_all_listed(&self) -> bool {
+        let storage_is_listed = self.claims && self.volumes && self.classes && !self.lacks_csi;
+        self.pods && self.nodes && self.namespaces && storage_is_listed && self.budgets
     }
 }
 
+/// The changes in the cluster since the unschedulable pods were last checked.
+#[derive(Default)]
+struct RecentChanges {
+    /// The kinds of changes that have happened since the last check.
+    kinds: Changes,
+    /// The cluster's version at the last check. Nodes with a higher version have changed since.
+    checked_version: u64,
+}
+
+impl RecentChanges {
+    /// Records that changes of these `kinds` have happened in the cluster.
+    fn record(&mut self, kinds: Changes) {
+        self.kinds = self.kinds | kinds;
+    }
+}
+
+/// The complete state of a running scheduler. Only the main loop's task accesses this state.
 struct Scheduler {
+    /// The cached nodes, pods and storage objects, on which all decisions are based.
     cluster: Cluster,
-    specs: SharedSpecs,
+    /// Lets replicas share one copy of their spec, to save memory.
+    shared_specs: SharedSpecs,
+    /// Chooses the node for each pod.
     placer: Placer,
-    decisions: Decisions,
-    /// Changes since unschedulable pods were last checked, and the version of the
-    /// cluster then.
-    changes: Changes,
-    checked: u64,
-    /// The used part of the time slice. It outlasts a round, since the next may follow at once.
-    spent: Duration,
-    /// Victims by uid whose deletion is being written.
+    /// The most recent placements, which are kept so that they can be explained to users.
+    decisions: RecentDecisions,
+
+    /// The changes in the cluster that may have made unschedulable pods schedulable.
+    changes: RecentChanges,
+    /// The time spent on decisions since other tasks were last allowed to run. It is not reset
+    /// after a round, because the next round may follow at once.
+    time_slice_used: Duration,
+
+    /// The victims of preemptions whose deletion the watch has not shown yet, by UID.
     evicting: HashMap<String, Arc<PodInfo>>,
-    /// Uids of pods that lost their room to more important ones. The next attempt
-    /// corrects their status.
-    displaced: HashSet<String>,
-    /// Assumed pods that wait for their claims, by uid.
-    waiting: HashMap<String, WaitingPod>,
-    /// The next time at which such a pod may have waited too long.
-    next_check: Option<Instant>,
-    /// Starts the watches of CSI's kinds, with the first class or volume of a driver.
-    needs_csi: CancellationToken,
-    /// Starts the watch of claims' Events, with the first unbound claim.
-    needs_events: CancellationToken,
+    /// The UIDs of the nominees that lost their reserved room to a pod with a higher priority.
+    /// The next attempt for such a pod corrects the nominated node in the pod's status.
+    displaced_nominees: HashSet<String>,
+
+    /// The assumed pods that cannot be bound until their claims are bound.
+    waiting_for_claims: WaitingForClaims,
+    /// Starts the watches that only some clusters need.
+    optional_watches: OptionalWatches,
+    /// The pods that wait for a node, including the assumed pods.
     queue: Queue,
-    synced: Synced,
+    /// Shows which kinds of objects the cache contains completely.
+    synced: SyncedKinds,
+
+    /// The background task that writes Events. It is aborted when the scheduler is dropped.
     event_writer: AbortOnDropHandle<()>,
-    writes: Writes,
+    /// The background tasks that write bindings, pod statuses and evictions.
+    writes: BackgroundWrites,
+    /// The channel through which background writes report their failures to the main loop.
     updates_tx: mpsc::Sender<Update>,
 }
 
 impl Drop for Scheduler {
     /// A master that no longer leads has no pending pods.
     fn drop(&mut self) {
-        metrics::pending(Queue::default().lengths());
+        metrics::set_pending_pod_counts(Queue::default().pod_counts_by_state());
     }
 }
 
 impl Scheduler {
     fn new(client: Client, updates_tx: mpsc::Sender<Update>) -> Self {
         let options = RecorderOptions {
-            queue: UNWRITTEN_EVENTS,
+            queue: MAX_UNWRITTEN_EVENTS,
             is_rate_limited: true,
             ..RecorderOptions::default()
         };
         let (recorder, write_events) = Recorder::new(client.clone(), options);
-        let write_events: writes::Task =
+        let write_events: writes::BoxedTask =
             Box::pin(subtask(Work::Scheduling, || "the Events".into(), write_events));
+        let event_writer = AbortOnDropHandle::new(tokio::spawn(write_events));
+        let binder = Binder::new(client, recorder);
+
         Self {
             cluster: Cluster::default(),
-            specs: SharedSpecs::default(),
+            shared_specs: SharedSpecs::default(),
             placer: Placer::default(),
-            decisions: Decisions::default(),
-            changes: Changes::NONE,
-            checked: 0,
-            spent: Duration::ZERO,
+            decisions: RecentDecisions::default(),
+            changes: RecentChanges::default(),
+            time_slice_used: Duration::ZERO,
             evicting: HashMap::new(),
-            displaced: HashSet::new(),
-            waiting: HashMap::new(),
-            next_check: None,
-            needs_csi: CancellationToken::new(),
-            needs_events: CancellationToken::new(),
+            displaced_nominees: HashSet::new(),
+            waiting_for_claims: WaitingForClaims::default(),
+            optional_watches: OptionalWatches::default(),
             queue: Queue::default(),
-            synced: Synced::default(),
-            event_writer: AbortOnDropHandle::new(tokio::spawn(write_events)),
-            writes: Writes::new(Binder::new(client, recorder), updates_tx.clone()),
+            synced: SyncedKinds::default(),
+            event_writer,
+            writes: BackgroundWrites::new(binder, updates_tx.clone()),
             updates_tx,
         }
     }
 
     /// Alternates between rounds and updates, until the cache has to be rebuilt.
-    async fn work(
+    async fn run_main_loop(
         &mut self,
         mut updates_rx: mpsc::Receiver<Update>,
         quarantine: &Quarantine,
-    ) -> Rebuild {
-        let mut batch = Vec::new();
+    ) -> RebuildReason {
+        let mut updates = Vec::new();
         loop {
-            // Schedule for one round, and collect the writes that have ended.
-            let next_due = match self.run_round().await {
-                Ok(next_due) => next_due,
-                Err(rebuild) => return rebuild,
+            // Schedule the active pods for one round.
+            let next_round = match self.run_round().await {
+                Ok(next_round) => next_round,
+                Err(reason) => return reason,
             };
-            metrics::pending(self.queue.lengths());
-            if self.writes.collect().is_err() {
-                return Rebuild::AfterPause;
+            metrics::set_pending_pod_counts(self.queue.pod_counts_by_state());
+
+            // Clean up after the background writes that have finished in the meantime.
+            if self.writes.collect_finished().is_err() {
+                return RebuildReason::OtherPanic;
             }
 
-            // Wait for updates or a timer. If pods are still active and all lists are complete,
-            // `next_due` has passed.
-            let is_idle = self.synced.all() && !self.queue.has_active();
+            // Wait for updates or for a timer. If all lists are complete and some pods are still
+            // active, `next_round` is in the past, so the loop does not sleep.
+            let is_idle = self.synced.are_all_listed() && !self.queue.has_active_pods();
+            let next_claim_check = self.waiting_for_claims.next_check;
             tokio::select! {
-                // Rare events first, and updates before the next round.
+                // Poll the branches in order, so that rare events are not starved, and so that
+                // updates are applied before the next round.
                 biased;
-                _ = &mut self.event_writer => return Rebuild::AfterPause,
-                // Only after the other pods have had their turn.
+
+                // The task that writes Events finishes only if it panics.
+                _ = &mut self.event_writer => return RebuildReason::OtherPanic,
+
+                // Retry a quarantined object only after all other pods have had their attempt.
                 () = skiff_clock::sleep_until(quarantine.next_release()), if is_idle => {
-                    return Rebuild::WithReleased;
+                    return RebuildReason::QuarantineOver;
                 }
-                () = skiff_clock::sleep_until(self.next_check.map(Into::into)) => {
-                    (self.next_check, self.changes) = (None, self.changes | Changes::STORAGE);
+
+                // A pod may have waited too long for its claims. Recording a storage change
+                // makes the next round check the waiting pods.
+                () = skiff_clock::sleep_until(next_claim_check.map(Into::into)) => {
+                    self.waiting_for_claims.next_check = None;
+                    self.changes.record(Changes::STORAGE);
                 }
-                // Never closed: the scheduler has a sender itself.
-                _ = updates_rx.recv_many(&mut batch, EVENT_QUEUE) => {
-                    let handle = |update| self.handle_guarded(update, quarantine);
-                    if let Err(rebuild) = batch.drain(..).try_for_each(handle) {
-                        return rebuild;
+
+                // The channel of updates never closes, because the scheduler itself has a sender.
+                _ = updates_rx.recv_many(&mut updates, UPDATE_CHANNEL_CAPACITY) => {
+                    for update in updates.drain(..) {
+                        if let Err(reason) = self.apply_unless_quarantined(update, quarantine) {
+                            return reason;
+                        }
                     }
                 }
-                Some(finished) = self.writes.join_next() => {
-                    if finished.is_err() {
-                        return Rebuild::AfterPause;
+
+                // A background write has finished. An error means that its task has panicked.
+                Some(result) = self.writes.join_next() => {
+                    if result.is_err() {
+                        return RebuildReason::OtherPanic;
                     }
                 }
-                () = skiff_clock::sleep_until(next_due.map(Into::into)) => {}
+
+                () = skiff_clock::sleep_until(next_round.map(Into::into)) => {}
             }
         }
     }
 
     /// One round: schedules the active pods, and those that recent changes may help.
     /// Returns the time at which the next round is due.
-    async fn run_round(&mut self) -> Result<Option<Instant>, Rebuild> {
+    async fn run_round(&mut self) -> Result<Option<Instant>, RebuildReason> {
         // Activate the pods whose timers have expired.
         let now = Instant::now();
-        let next_due = self.queue.flush(now);
-        if !self.synced.all() {
-            return Ok(next_due);
+        let next_timer = self.queue.activate_due_pods(now);
+
+        // A decision that is based on an incomplete cache could overcommit a node.
+        if !self.synced.are_all_listed() {
+            return Ok(next_timer);
         }
-        // Bind the assumed pods whose claims have been bound.
-        if self.changes.intersects(Changes::STORAGE | Changes::NODE) {
-            self.bind_waiting();
+
+        // Bind the assumed pods whose claims have been bound in the meantime.
+        if self.changes.kinds.intersects(Changes::STORAGE | Changes::NODE) {
+            self.check_pods_waiting_for_claims();
         }
-        // Requeue the pods that the updates may help, and schedule the active ones.
-        self.wake(now);
-        self.schedule_active().await?;
-        // An unschedulable pod may need one that was just placed (affinity).
-        self.wake(now);
-        let next_due = self.queue.flush(now);
-        Ok(if self.queue.has_active() { Some(now) } else { next_due })
+
+        // Requeue the pods that the updates may help, and schedule the active pods.
+        self.requeue_unschedulable_pods(now);
+        self.schedule_active_pods().await?;
+
+        // Requeue again, because an unschedulable pod may have an affinity to a newly placed pod.
+        self.requeue_unschedulable_pods(now);
+        let next_timer = self.queue.activate_due_pods(now);
+
+        if self.queue.has_active_pods() { Ok(Some(now)) } else { Ok(next_timer) }
     }
 
     /// Requeues the unschedulable pods that the recent changes may help.
-    fn wake(&mut self, now: Instant) {
-        let changes = std::mem::take(&mut self.changes);
+    fn requeue_unschedulable_pods(&mut self, now: Instant) {
+        let changes = self.changes.kinds;
         if changes == Changes::NONE {
             return;
         }
+
+        // Find the nodes that have changed since the last check, and start a new record of changes.
         let cluster = &self.cluster;
-        let changed: Vec<_> = cluster.changed_since(self.checked).collect();
-        self.checked = cluster.version();
-        // After large changes an attempt is cheaper than a look at each node.
-        let many = changed.len() > MAX_CHECKED_NODES;
-        self.queue.wake(changes, now, |pod| many || may_run(pod, &changed, cluster));
+        let changed_nodes: Vec<usize> =
+            cluster.nodes_changed_since(self.changes.checked_version).collect();
+        self.changes = RecentChanges { kinds: Changes::NONE, checked_version: cluster.version() };
+
+        // If many nodes have changed, a new attempt is cheaper than a check of each changed node.
+        let skip_check = changed_nodes.len() > MAX_CHECKED_NODES;
+        let may_fit =
+            |pod: &PodInfo| skip_check || may_run_on_changed_nodes(pod, &changed_nodes, cluster);
+        self.queue.requeue_after_changes(changes, now, may_fit);
     }
 
     /// Schedules active pods until none is left or the round is over.
-    async fn schedule_active(&mut self) -> Result<(), Rebuild> {
-        let round = Instant::now();
-        let mut refused = RefusedReplicas::default();
-        while round.elapsed() < ROUND
-            && let Some(pod) = self.queue.pop()
-        {
-            // Attempt the pod. After a panic the cache is rebuilt without it.
-            let attempted = Instant::now();
-            let before = self.cluster.nominated_node(&pod.uid).map(str::to_owned);
-            let decide = || self.schedule_one(pod.clone(), &mut refused);
-            let result = catch(Work::Scheduling, || Subject::pending(&pod).name, decide)
-                .map_err(|_| Rebuild::Without(Subject::pending(&pod)))?;
-            // Check whether it has left its nominated node, or has been assumed.
-            if before.is_some() && before.as_deref() != self.cluster.nominated_node(&pod.uid) {
-                // Others may take the room that was kept for it.
-                self.changes = self.changes | Changes::POD_GONE;
-                // Nominees that drive each other off their nodes must slow down.
-                if self.cluster.pods_by_uid(&pod.uid).is_none() {
-                    self.queue.back_off(pod, attempted);
-                }
+    async fn schedule_active_pods(&mut self) -> Result<(), RebuildReason> {
+        let round_start = Instant::now();
+        let mut refused_replicas = RefusedReplicas::default();
+
+        while round_start.elapsed() < MAX_ROUND_DURATION {
+            let Some(pod) = self.queue.pop() else { break };
+            let attempt_start = Instant::now();
+            let old_nominated_node = self.cluster.nominated_node(&pod.uid).map(str::to_owned);
+
+            // Make one attempt. If it panics, the cache is rebuilt without this pod.
+            let describe_attempt = || QuarantineSubject::for_placement(&pod).name;
+            let attempt = || self.schedule_one(pod.clone(), &mut refused_replicas);
+            let Ok(result) = catch(Work::Scheduling, describe_attempt, attempt) else {
+                return Err(RebuildReason::PanicOnObject(QuarantineSubject::for_placement(&pod)));
+            };
+            if let Some(old_node) = old_nominated_node {
+                self.handle_ended_nomination(pod, &old_node, attempt_start);
             }
-            let took = attempted.elapsed();
-            metrics::attempt(result, took);
-            self.spent = self.spent.saturating_add(took);
-            if self.spent >= TIME_SLICE {
-                metrics::pending(self.queue.lengths());
+
+            let attempt_duration = attempt_start.elapsed();
+            metrics::record_attempt(result, attempt_duration);
+
+            // Decisions never wait for I/O, so the loop must regularly let other tasks run.
+            self.time_slice_used = self.time_slice_used.saturating_add(attempt_duration);
+            if self.time_slice_used >= TIME_SLICE {
+                metrics::set_pending_pod_counts(self.queue.pod_counts_by_state());
                 tokio::task::yield_now().await;
-                self.spent = Duration::ZERO;
+                self.time_slice_used = Duration::ZERO;
             }
         }
         Ok(())
     }
 
     /// The scheduling cycle for the most important pod. Returns its result for the metrics.
-    fn schedule_one(&mut self, pod: Arc<PodInfo>, refused: &mut RefusedReplicas) -> &'static str {
-        // Room that was kept for the pod is free for this attempt.
-        let nominated = self.cluster.withdraw(&pod.uid);
-        // A replica like one that was just refused gets the same answer, without a search.
-        if let Some((why, hint)) = refused.like(&pod).filter(|_| nominated.is_none()) {
-            let nomination = self.lost_nomination(&pod, None);
-            self.refuse(&pod, why, hint, nomination);
+    fn schedule_one(
+        &mut self,
+        pod: Arc<PodInfo>,
+        refused_replicas: &mut RefusedReplicas,
+    ) -> &'static str {
+        // If room is reserved for the pod, free that room, so that the pod itself can use it.
+        let nominated_node = self.cluster.withdraw(&pod.uid);
+
+        // If an equal replica was just refused, refuse this pod too, without another search.
+        if nominated_node.is_none()
+            && let Some(replica) = refused_replicas.find_equivalent(&pod)
+        {
+            let nomination = self.end_nomination(&pod, None);
+            self.refuse_pod(&pod, &replica.reasons, replica.hint, nomination);
             return "unschedulable";
         }
 
-        // Place: filter and score the nodes. If none fits, try to preempt other pods.
-        let placement = match self.placer.place(&pod, nominated.as_deref(), &self.cluster) {
+        // Place: filter and score the nodes. If no node fits, try to preempt other pods.
+        let placement = match self.placer.place(&pod, nominated_node.as_deref(), &self.cluster) {
             Ok(placement) => placement,
-            Err(why) => {
-                match self.preempt(&pod, nominated, why) {
-                    Some((why, hint)) => refused.add(pod, why, hint),
-                    None => refused.clear(),
+            Err(reasons) => {
+                match self.try_preemption(&pod, nominated_node, reasons) {
+                    PreemptionOutcome::Nominated => refused_replicas.clear(),
+                    PreemptionOutcome::Impossible { reasons, hint } => {
+                        refused_replicas.add(pod, reasons, hint)
+                    }
                 }
                 return "unschedulable";
             }
         };
-        refused.clear();
+        // Placing the pod changes the cluster, so the earlier refusals may no longer be valid.
+        refused_replicas.clear();
 
-        // Assume: the pod uses the node from now on, so the next one need not wait for a write.
+        // Assume: count the pod on its node at once, so that the next decision need not wait until
+        // the binding is written.
         let node = placement.node.clone();
-        let claims = self.assume(&pod, placement);
+        let volume_choices = self.assume_pod(&pod, placement);
 
-        // Bind in the background. Claims that wait for their first pod are bound before it.
-        match claims {
-            None => self.bind(pod, node),
-            Some(choices) => self.pre_bind(pod, node, choices),
+        // Bind: write the binding in the background. If the pod has claims that wait for their
+        // first pod, these claims must be bound before the pod.
+        match volume_choices {
+            None => self.start_binding(pod, node),
+            Some(choices) => self.start_binding_claims(pod, node, choices),
         }
         "scheduled"
     }
 
     /// Removes a bound or assumed pod from the cache, and ends its nomination.
-    fn free(&mut self, uid: &str) {
-        self.displaced.remove(uid);
+    fn free_room_of_pod(&mut self, uid: &str) {
+        self.displaced_nominees.remove(uid);
         let was_nominated = self.cluster.withdraw(uid).is_some();
-        if self.cluster.remove_pod(uid) || was_nominated {
-            self.changes = self.changes | Changes::POD_GONE;
+        let was_on_node = self.cluster.remove_pod(uid);
+
+        if was_on_node || was_nominated {
+            self.changes.record(Changes::POD_GONE);
         }
     }
 
     /// Puts the pod on its node in the cache. Returns the choices for its claims, if it must
     /// wait for those.
-    fn assume(&mut self, pod: &PodInfo, placement: Placement) -> Option<Vec<Choice>> {
-        self.displaced.remove(&pod.uid);
+    fn assume_pod(&mut self, pod: &PodInfo, placement: Placement) -> Option<Vec<Choice>> {
+        self.displaced_nominees.remove(&pod.uid);
         let node = placement.node.clone();
+
+        // Keep the placement, so that the scheduler can later explain its choice to a user.
         self.decisions.add(&pod.uid, placement, jiff::Timestamp::now());
-        let assumed = Arc::new(PodInfo { node: Some(node.clone()), ..pod.clone() });
-        let volumes = self.cluster.volumes();
-        let wants = self.cluster.wants(pod).unwrap_or_default();
-        let must_wait = wants.must_wait();
-        let choices = (self.cluster.node(&node))
-            .and_then(|node| volumes.choose(&wants, node).ok())
-            .unwrap_or_default();
-        self.cluster.volumes_mut().assume(&node, &choices);
-        self.cluster.upsert_pod(assumed);
-        self.changes = self.changes | Changes::POD_PLACED;
-        must_wait.then_some(choices)
+
+        // Reserve the volumes for the pod's claims, and then the pod's resources on the node.
+        let volume_choices = self.assume_volumes(pod, &node);
+        let assumed_pod = PodInfo { node: Some(node), ..pod.clone() };
+        self.cluster.upsert_pod(Arc::new(assumed_pod));
+        self.changes.record(Changes::POD_PLACED);
+
+        volume_choices
     }
 
     /// Writes the binding of an assumed pod in the background.
-    fn bind(&mut self, pod: Arc<PodInfo>, node: String) {
+    fn start_binding(&mut self, pod: Arc<PodInfo>, node: String) {
         let updates_tx = self.updates_tx.clone();
-        self.writes.start(Lane::Usual, pod, |binder, pod| async move {
+        self.writes.start_write(WriteLane::Normal, pod, |binder, pod| async move {
             match binder.bind(&pod, &node).await {
                 Ok(()) => info!(pod = %pod.name, namespace = %pod.namespace, %node, "bound"),
                 Err(error) => {
@@ -429,63 +470,57 @@ impl Scheduler {
                         return;
                     }
                     let note = format!("Binding to {node} rejected: {}", chain(&error));
-                    binder.record_failure(&pod, note);
+                    binder.record_failed_scheduling(&pod, note);
                     // A closed channel means that the scheduler is stopping.
-                    let _ = updates_tx.send(Update::NotBound(pod)).await;
+                    let _ = updates_tx.send(Update::BindingFailed(pod)).await;
                 }
             }
         });
     }
 
     /// Marks the pod as unschedulable, and reports why.
-    fn refuse(
+    fn refuse_pod(
         &mut self,
         pod: &Arc<PodInfo>,
-        why: &Unschedulable,
+        reasons: &Unschedulable,
         hint: QueueingHint,
-        nomination: Nomination,
+        nomination: NominationChange,
     ) {
         self.queue.mark_unschedulable(&pod.uid, hint, Instant::now());
-        let note = self.obstacle(pod).map(|obstacle| format!(" {obstacle}")).unwrap_or_default();
-        self.report(pod, why.message(&note), nomination);
+
+        // If one of the pod's claims has a problem, add its cause and its fix to the message.
+        let note = match self.claim_obstacle(pod) {
+            Some(obstacle) => format!(" {obstacle}"),
+            None => String::new(),
+        };
+        self.report_if_changed(pod, reasons.message_with_note(&note), nomination);
     }
 
     /// Writes a new message or nomination to the pod.
-    fn report(&mut self, pod: &Arc<PodInfo>, message: String, nomination: Nomination) {
-        let report = self.queue.report(&pod.uid, &message);
-        if report.is_some() {
+    fn report_if_changed(
+        &mut self,
+        pod: &Arc<PodInfo>,
+        message: String,
+        nomination: NominationChange,
+    ) {
+        let report_kind = self.queue.record_report(&pod.uid, &message);
+        let is_new_message = report_kind.is_some();
+        if is_new_message {
             info!(pod = %pod.name, namespace = %pod.namespace, %message, "no node fits");
         }
-        if report.is_some() || nomination != Nomination::Keep {
-            self.writes.refuse(pod, Refused { message, report, nomination });
+
+        if is_new_message || nomination != NominationChange::Keep {
+            let report = RefusalReport { message, kind: report_kind, nomination };
+            self.writes.report_refusal(pod, report);
         }
-    }
-}
-
-/// The last refused pod of each shared spec, by its address, until a pod is placed or
-/// preempted: equal replicas get the same result.
-#[derive(Default)]
-struct RefusedReplicas(HashMap<usize, (Arc<PodInfo>, Unschedulable, QueueingHint)>);
-
-impl RefusedReplicas {
-    fn like(&self, pod: &PodInfo) -> Option<(&Unschedulable, QueueingHint)> {
-        let (sibling, why, hint) = self.0.get(&Arc::as_ptr(&pod.spec).addr())?;
-        (sibling.labels == pod.labels && sibling.is_equivalent(pod)).then_some((why, *hint))
-    }
-
-    fn add(&mut self, pod: Arc<PodInfo>, why: Unschedulable, hint: QueueingHint) {
-        self.0.insert(Arc::as_ptr(&pod.spec).addr(), (pod, why, hint));
-    }
-
-    fn clear(&mut self) {
-        self.0.clear();
     }
 }
 
 /// Changes that may make a refused pod schedulable.
-fn hint(why: &Unschedulable) -> QueueingHint {
-    let is_local = !why.refusals.is_empty() && why.refusals.keys().all(Refusal::is_local);
-    QueueingHint { changes: Changes::that_help(why), is_local }
+fn queueing_hint_for(reasons: &Unschedulable) -> QueueingHint {
+    let refusals = &reasons.refusals;
+    let is_node_local = !refusals.is_empty() && refusals.keys().all(Refusal::is_node_local);
+    QueueingHint { changes: Changes::that_may_help_pod(reasons), is_node_local }
 }
 
 #[cfg(test)]

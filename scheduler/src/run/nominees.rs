@@ -9,111 +9,182 @@ use std::time::Instant;
 use skiff_client::chain;
 use tracing::{info, warn};
 
-use super::writes::Lane;
-use super::{Scheduler, Update, hint};
-use crate::bind::Nomination;
+use super::writes::WriteLane;
+use super::{Scheduler, Update, queueing_hint_for};
+use crate::bind::NominationChange;
 use crate::changes::Changes;
 use crate::cluster::PodInfo;
 use crate::metrics;
 use crate::place::Unschedulable;
-use crate::preempt::{Preemption, awaits_room, awaits_victims, may_run, plan_preemption};
+use crate::preempt::{
+    Preemption, awaits_victims, may_run_on_changed_nodes, plan_preemption,
+    terminating_pods_free_enough_room,
+};
 use crate::queue::QueueingHint;
+
+/// The result of trying to make room for a pod that fits on no node.
+pub(super) enum PreemptionOutcome {
+    /// The pod is nominated for a node on which terminating pods are making room.
+    Nominated,
+    /// No eviction can make room for the pod, so the pod was reported as unschedulable.
+    Impossible {
+        /// The reasons why no node fits the pod, and why preemption does not help.
+        reasons: Unschedulable,
+        /// The changes in the cluster that may make the pod schedulable.
+        hint: QueueingHint,
+    },
+}
 
 impl Scheduler {
     /// Makes room for a pod that no node fits. If that is impossible, returns the
     /// reasons, and the changes that may help.
-    pub(super) fn preempt(
+    pub(super) fn try_preemption(
         &mut self,
         pod: &Arc<PodInfo>,
-        nominated: Option<String>,
-        mut why: Unschedulable,
-    ) -> Option<(Unschedulable, QueueingHint)> {
-        // Keep the nomination while terminating pods make room on that node.
-        if let Some(node) = &nominated
-            && (awaits_victims(pod, node, &self.cluster)
-                || awaits_room(pod, node, &mut self.placer, &self.cluster))
+        nominated_node: Option<String>,
+        mut reasons: Unschedulable,
+    ) -> PreemptionOutcome {
+        // Keep the pod's nomination while terminating pods are making room on the nominated node.
+        if let Some(node) = &nominated_node
+            && self.is_room_being_freed(pod, node)
         {
             self.cluster.nominate(pod.clone(), node);
-            self.queue.mark_unschedulable(&pod.uid, hint(&why), Instant::now());
-            return None;
+            self.queue.mark_unschedulable(&pod.uid, queueing_hint_for(&reasons), Instant::now());
+            return PreemptionOutcome::Nominated;
         }
 
-        // Otherwise look for victims on all nodes.
-        let planned = plan_preemption(pod, &mut self.placer, &self.cluster);
-        metrics::preemption(planned.as_ref().ok().map(|plan| plan.victims.len()));
-        match planned {
+        // Otherwise, look for victims on all nodes.
+        let plan = plan_preemption(pod, &mut self.placer, &self.cluster);
+        let victim_count = plan.as_ref().ok().map(|plan| plan.victims.len());
+        metrics::record_preemption(victim_count);
+
+        match plan {
             Ok(plan) => {
-                self.evict(pod, plan, &why);
-                None
+                self.apply_preemption(pod, plan, &reasons);
+                PreemptionOutcome::Nominated
             }
-            Err(reason) => {
-                why.preemption = Some(reason);
-                let hint = self.hint_without_victims(pod, &why);
-                let nomination = self.lost_nomination(pod, nominated);
-                self.refuse(pod, &why, hint, nomination);
-                Some((why, hint))
+            Err(why_impossible) => {
+                reasons.preemption = Some(why_impossible);
+                let hint = self.hint_after_failed_preemption(pod, &reasons);
+                let nomination = self.end_nomination(pod, nominated_node);
+                self.refuse_pod(pod, &reasons, hint, nomination);
+                PreemptionOutcome::Impossible { reasons, hint }
             }
         }
+    }
+
+    /// Returns `true` if `pod` should wait for terminating pods on its nominated `node`. These are
+    /// either the victims of an earlier preemption, or other pods that will leave enough room.
+    fn is_room_being_freed(&mut self, pod: &Arc<PodInfo>, node: &str) -> bool {
+        awaits_victims(pod, node, &self.cluster)
+            || terminating_pods_free_enough_room(pod, node, &mut self.placer, &self.cluster)
     }
 
     /// Changes that may help after a failed preemption. If some node had enough victims, a rule
     /// about other nodes or volumes was in the way, which the refusals do not show.
-    fn hint_without_victims(&self, pod: &PodInfo, why: &Unschedulable) -> QueueingHint {
+    fn hint_after_failed_preemption(&self, pod: &PodInfo, reasons: &Unschedulable) -> QueueingHint {
         let cluster = &self.cluster;
-        let hint = hint(why);
-        let is_hidden = hint.changes.intersects(Changes::POD_GONE)
-            && cluster.has_lower(pod.priority)
-            && may_run(pod, &Vec::from_iter(0..cluster.nodes().len()), cluster);
-        if is_hidden { QueueingHint { changes: Changes::ALL, is_local: false } } else { hint }
+        let hint = queueing_hint_for(reasons);
+
+        let needs_room = hint.changes.intersects(Changes::POD_GONE);
+        if needs_room && cluster.has_pod_below_priority(pod.priority) {
+            // If some node has enough victims, the preemption failed because of a rule about other
+            // nodes or about volumes. The refusals do not show that rule, so any change may help.
+            let all_nodes: Vec<usize> = (0..cluster.nodes().len()).collect();
+            if may_run_on_changed_nodes(pod, &all_nodes, cluster) {
+                return QueueingHint { changes: Changes::ALL, is_node_local: false };
+            }
+        }
+        hint
     }
 
     /// The change in the API for a pod for which no room is kept any more.
-    pub(super) fn lost_nomination(
+    pub(super) fn end_nomination(
         &mut self,
         pod: &PodInfo,
-        nominated: Option<String>,
-    ) -> Nomination {
-        let was_displaced = self.displaced.remove(&pod.uid);
-        if was_displaced || nominated.is_some() { Nomination::Clear } else { Nomination::Keep }
+        nominated_node: Option<String>,
+    ) -> NominationChange {
+        let was_displaced = self.displaced_nominees.remove(&pod.uid);
+        if was_displaced || nominated_node.is_some() {
+            NominationChange::Clear
+        } else {
+            NominationChange::Keep
+        }
+    }
+
+    /// Checks whether the last attempt has ended the nomination of `pod` for `old_node`. If so,
+    /// lets other pods use the room that was reserved on that node.
+    pub(super) fn handle_ended_nomination(
+        &mut self,
+        pod: Arc<PodInfo>,
+        old_node: &str,
+        now: Instant,
+    ) {
+        if self.cluster.nominated_node(&pod.uid) == Some(old_node) {
+            return;
+        }
+        self.changes.record(Changes::POD_GONE);
+
+        // Nominees could push each other from node to node without end. So a nominee that has lost
+        // its node and was not placed must wait for a back-off.
+        let was_placed = self.cluster.pods_by_uid(&pod.uid).is_some();
+        if !was_placed {
+            self.queue.back_off(pod, now);
+        }
     }
 
     /// Keeps the room of the victims for `pod` and evicts them.
-    fn evict(&mut self, pod: &Arc<PodInfo>, preemption: Preemption, why: &Unschedulable) {
-        let Preemption { node, victims } = preemption;
+    fn apply_preemption(&mut self, pod: &Arc<PodInfo>, plan: Preemption, reasons: &Unschedulable) {
+        let Preemption { node, victims } = plan;
 
-        // Nominees of lower priority lose this node, and are scheduled again.
-        let nominees = self.cluster.node(&node).map(|node| node.nominees.clone());
-        for displaced in nominees.unwrap_or_default() {
-            if displaced.priority < pod.priority {
-                self.cluster.withdraw(&displaced.uid);
-                self.queue.activate(&displaced.uid);
-                self.displaced.insert(displaced.uid.clone());
+        // The node's nominees with a lower priority lose their room, and are scheduled again.
+        let nominees = match self.cluster.node(&node) {
+            Some(node) => node.nominees.clone(),
+            None => Vec::new(),
+        };
+        for nominee in nominees {
+            if nominee.priority < pod.priority {
+                self.cluster.withdraw(&nominee.uid);
+                self.queue.activate(&nominee.uid);
+                self.displaced_nominees.insert(nominee.uid.clone());
             }
         }
 
-        // Assume the evictions, so that no other preemption picks the same victims.
+        // Mark the victims as terminating in the cache at once, so that no other preemption
+        // chooses the same victims.
         for victim in &victims {
             self.cluster.budgets_mut().use_for(victim);
-            let ending = PodInfo { terminating: true, preempted: true, ..(**victim).clone() };
-            self.cluster.upsert_pod(Arc::new(ending));
+            let terminating_victim =
+                PodInfo { terminating: true, preempted: true, ..PodInfo::clone(victim) };
+            self.cluster.upsert_pod(Arc::new(terminating_victim));
             self.evicting.insert(victim.uid.clone(), victim.clone());
         }
-        self.displaced.remove(&pod.uid);
-        // Keep their room for the pod.
+
+        // Reserve the room of the victims for the preempting pod.
+        self.displaced_nominees.remove(&pod.uid);
         self.cluster.nominate(pod.clone(), &node);
-        // Spread constraints do not count pods that are ending.
-        self.changes = self.changes | Changes::POD_GONE;
+
+        // Topology spread constraints ignore terminating pods, so other pods may fit now.
+        self.changes.record(Changes::POD_GONE);
         info!(pod = %pod.name, namespace = %pod.namespace, %node, victims = victims.len(), "preempting");
-        // First the nomination: the next leader must know for whom the victims go.
-        self.refuse(pod, why, hint(why), Nomination::Set(node.clone()));
-        let pod = pod.clone();
+
+        // Write the nomination before the evictions. If another master becomes the leader, its
+        // scheduler must know for which pod the victims were evicted.
+        let nomination = NominationChange::Set(node.clone());
+        self.refuse_pod(pod, reasons, queueing_hint_for(reasons), nomination);
+        self.start_evictions(pod.clone(), node, victims);
+    }
+
+    /// Starts a background task that evicts the `victims` from `node`, to make room for `pod`. The
+    /// task tells the main loop about each eviction that fails.
+    fn start_evictions(&mut self, pod: Arc<PodInfo>, node: String, victims: Vec<Arc<PodInfo>>) {
         let updates_tx = self.updates_tx.clone();
-        self.writes.start(Lane::Urgent, pod, |binder, pod| async move {
+        self.writes.start_write(WriteLane::Urgent, pod, |binder, pod| async move {
             for victim in victims {
                 if let Err(error) = binder.evict(&victim, &pod, &node).await {
                     warn!(pod = %victim.name, namespace = %victim.namespace, error = chain(&error), "cannot preempt a pod");
                     // A closed channel means that the scheduler is stopping.
-                    let _ = updates_tx.send(Update::NotEvicted(pod.clone(), victim)).await;
+                    let _ = updates_tx.send(Update::EvictionFailed(pod.clone(), victim)).await;
                 }
             }
         });

@@ -12,69 +12,84 @@ use kube::{Resource, ResourceExt};
 use skiff_panics::Backoff;
 use tokio::time::Instant;
 
-use crate::pod_info::{PodInfo, controller};
+use crate::pod_info::{PodInfo, controlling_owner};
 
 /// An object that the scheduler works on.
 #[derive(Debug)]
-pub(super) struct Subject {
+pub(super) struct QuarantineSubject {
     /// Its uid. Pending replicas share that of their owner, since they fail alike.
     key: String,
     /// Kind, namespace and name.
     pub(super) name: String,
 }
 
-impl Subject {
-    pub(super) fn pending(pod: &PodInfo) -> Self {
+impl QuarantineSubject {
+    pub(super) fn for_placement(pod: &PodInfo) -> Self {
         let key = pod.owner.as_ref().unwrap_or(&pod.uid).clone();
         Self { key, name: format!("placement of Pod {}/{}", pod.namespace, pod.name) }
     }
 
-    pub(super) fn of<K: Resource<DynamicType = ()>>(object: &K) -> Option<Self> {
+    pub(super) fn for_object<K: Resource<DynamicType = ()>>(object: &K) -> Option<Self> {
         let namespace = object.meta().namespace.as_deref().unwrap_or_default();
         let name = format!("{} {namespace}/{}", K::kind(&()), object.name_any());
         Some(Self { key: object.uid()?, name })
     }
 
-    pub(super) fn pod(pod: &Pod) -> Option<Self> {
-        let mut subject = Self::of(pod)?;
-        if skiff_api::pod::node_name(pod).is_empty()
-            && let Some(owner) = controller(pod)
-        {
+    pub(super) fn for_pod(pod: &Pod) -> Option<Self> {
+        let mut subject = Self::for_object(pod)?;
+
+        let is_pending = skiff_api::pod::node_name(pod).is_empty();
+        if is_pending && let Some(owner) = controlling_owner(pod) {
             subject.key.clone_from(&owner.uid);
         }
         Some(subject)
     }
 }
 
+/// The objects that have recently caused a panic in the scheduler.
 #[derive(Default)]
-pub(super) struct Quarantine(HashMap<String, Suspect>);
+pub(super) struct Quarantine {
+    /// The panic history of each object, by the key of its [`QuarantineSubject`].
+    entries: HashMap<String, QuarantineEntry>,
+}
 
+/// The quarantine state of one object that has caused a panic.
 #[derive(Default)]
-struct Suspect {
+struct QuarantineEntry {
+    /// Computes the length of the object's next quarantine, which grows with each panic.
     backoff: Backoff,
-    held_until: Option<Instant>,
+    /// The time at which the object's quarantine is over, or `None` if the object was released.
+    release_time: Option<Instant>,
 }
 
 impl Quarantine {
-    pub(super) fn add(&mut self, subject: Subject) {
-        let suspect = self.0.entry(subject.key).or_default();
-        suspect.held_until = Some(skiff_clock::after(Instant::now(), suspect.backoff.failed()));
+    /// Puts an object that has caused a panic into quarantine.
+    pub(super) fn add(&mut self, subject: QuarantineSubject) {
+        let entry = self.entries.entry(subject.key).or_default();
+        let now = Instant::now();
+        let duration = entry.backoff.failed();
+        entry.release_time = Some(skiff_clock::after(now, duration));
     }
 
-    pub(super) fn holds(&self, subject: &Subject) -> bool {
-        self.0.get(&subject.key).is_some_and(|suspect| suspect.held_until.is_some())
+    /// Returns `true` if the object is in quarantine, so that the scheduler must ignore it.
+    pub(super) fn contains(&self, subject: &QuarantineSubject) -> bool {
+        self.entries.get(&subject.key).is_some_and(|entry| entry.release_time.is_some())
     }
 
-    /// The time at which the first object gets another attempt.
+    /// Returns the earliest time at which the quarantine of an object is over, or `None` if no
+    /// object is in quarantine.
     pub(super) fn next_release(&self) -> Option<Instant> {
-        self.0.values().filter_map(|suspect| suspect.held_until).min()
+        self.entries.values().filter_map(|entry| entry.release_time).min()
     }
 
-    /// Releases the objects whose time is over.
-    pub(super) fn release(&mut self) {
-        self.0.retain(|_, suspect| {
-            suspect.held_until.take_if(|until| *until <= Instant::now());
-            suspect.backoff.is_recent()
+    /// Releases the objects whose quarantine is over.
+    pub(super) fn release_due_objects(&mut self) {
+        self.entries.retain(|_, entry| {
+            if entry.release_time.is_some_and(|time| time <= Instant::now()) {
+                entry.release_time = None;
+            }
+            // Keep the entry of a recent panic, so that the next quarantine will be longer.
+            entry.backoff.is_recent()
         });
     }
 }

@@ -10,8 +10,8 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use super::quarantine::Quarantine;
-use super::writes::Task;
-use super::{EVENT_QUEUE, Questions, Rebuild, Scheduler, Update};
+use super::writes::BoxedTask;
+use super::{Questions, RebuildReason, Scheduler, UPDATE_CHANNEL_CAPACITY, Update};
 use crate::volumes::csi::CsiChange;
 
 /// Schedules until cancelled.
@@ -22,68 +22,126 @@ pub async fn run(
 ) -> anyhow::Result<()> {
     let mut quarantine = Quarantine::default();
     let mut backoff = Backoff::default();
-    let schedule = async {
+    let schedule_forever = async {
         loop {
-            match run_once(client.clone(), &mut questions, &quarantine).await {
-                Rebuild::Without(subject) => quarantine.add(subject),
-                Rebuild::WithReleased => quarantine.release(),
-                Rebuild::AfterWrites => {}
-                Rebuild::AfterPause => tokio::time::sleep(backoff.failed()).await,
+            // Each iteration starts with an empty cache. Only the quarantine is carried over.
+            let reason = run_until_rebuild(client.clone(), &mut questions, &quarantine).await;
+            match reason {
+                RebuildReason::PanicOnObject(subject) => quarantine.add(subject),
+                RebuildReason::QuarantineOver => quarantine.release_due_objects(),
+                RebuildReason::RelistDuringBindings => {}
+                RebuildReason::OtherPanic => tokio::time::sleep(backoff.failed()).await,
             }
         }
     };
-    cancel.run_until_cancelled(schedule).await;
+    cancel.run_until_cancelled(schedule_forever).await;
     Ok(())
 }
 
-/// Lists the cluster, and schedules until the cached state has to be rebuilt.
-async fn run_once(client: Client, questions: &mut Questions, quarantine: &Quarantine) -> Rebuild {
-    let (updates_tx, updates_rx) = mpsc::channel(EVENT_QUEUE);
-    let mut tasks = JoinSet::new();
-    // Finished pods neither wait nor use resources.
-    let pods = watcher::Config::default().fields("status.phase!=Succeeded,status.phase!=Failed");
-    let all = watcher::Config::default;
-    tasks.spawn(forward(client.clone(), pods, Update::Pod, updates_tx.clone()));
-    tasks.spawn(forward(client.clone(), all(), Update::Node, updates_tx.clone()));
-    tasks.spawn(forward(client.clone(), all(), Update::Namespace, updates_tx.clone()));
-    tasks.spawn(forward(client.clone(), all(), Update::Claim, updates_tx.clone()));
-    tasks.spawn(forward(client.clone(), all(), Update::Volume, updates_tx.clone()));
-    tasks.spawn(forward(client.clone(), all(), Update::Class, updates_tx.clone()));
-    tasks.spawn(forward(client.clone(), all(), Update::Budget, updates_tx.clone()));
-    tasks.spawn(forward(client.clone(), all(), Update::ResourceClaim, updates_tx.clone()));
-    tasks.spawn(forward(client.clone(), all(), Update::ClaimTemplate, updates_tx.clone()));
-    tasks.spawn(forward(client.clone(), all(), Update::Service, updates_tx.clone()));
-    let asked_tx = updates_tx.clone();
-    let questions = async {
-        while let Some(question) = questions.0.recv().await {
-            if asked_tx.send(Update::Question(question)).await.is_err() {
-                return;
-            }
-        }
-        // All who could ask are gone.
-        std::future::pending().await
-    };
+/// Starts the watches and a scheduler with an empty cache. Schedules pods until the cache must be
+/// rebuilt, and returns the reason for the rebuild.
+async fn run_until_rebuild(
+    client: Client,
+    questions: &mut Questions,
+    quarantine: &Quarantine,
+) -> RebuildReason {
+    let (updates_tx, updates_rx) = mpsc::channel(UPDATE_CHANNEL_CAPACITY);
+
+    // The watches are aborted when this function returns and drops `watches`.
+    let mut watches = JoinSet::new();
+    spawn_required_watches(&mut watches, &client, &updates_tx);
     let mut scheduler = Scheduler::new(client.clone(), updates_tx.clone());
-    let needs_csi = scheduler.needs_csi.clone();
-    let needs_events = scheduler.needs_events.clone();
-    tasks.spawn(when(needs_csi, forward_csi(client.clone(), updates_tx.clone())));
-    let about_claims = all().fields("involvedObject.kind=PersistentVolumeClaim");
-    tasks.spawn(when(needs_events, async move {
-        forward(client, about_claims, Update::ClaimEvent, updates_tx).await;
-    }));
-    let work = scheduler.work(updates_rx, quarantine);
-    let rebuild = tokio::select! {
-        ended = guard(Work::Scheduling, || "the main loop".into(), work) => ended.ok(),
-        () = questions => None,
-        _ = tasks.join_next() => None,
+    scheduler.optional_watches.spawn(&mut watches, client, updates_tx.clone());
+
+    // Run the main loop until it requests a rebuild, or until it or one of the watches panics.
+    let main_loop = scheduler.run_main_loop(updates_rx, quarantine);
+    let reason = tokio::select! {
+        result = guard(Work::Scheduling, || "the main loop".into(), main_loop) => {
+            result.unwrap_or(RebuildReason::OtherPanic)
+        }
+        () = forward_questions(questions, &updates_tx) => RebuildReason::OtherPanic,
+        _ = watches.join_next() => RebuildReason::OtherPanic,
     };
-    // The next lists must show the bindings that are under way.
+
+    // Wait for all background writes, so that the next list of pods shows every binding.
     while scheduler.writes.join_next().await.is_some() {}
-    rebuild.unwrap_or(Rebuild::AfterPause)
+    reason
+}
+
+/// Starts a watch for each kind of object that the scheduler needs in every cluster.
+fn spawn_required_watches(
+    watches: &mut JoinSet<()>,
+    client: &Client,
+    updates_tx: &mpsc::Sender<Update>,
+) {
+    // Ignore finished pods, because they neither wait for a node nor use resources.
+    let all = watcher::Config::default;
+    let unfinished = all().fields("status.phase!=Succeeded,status.phase!=Failed");
+
+    watches.spawn(watch_kind(client.clone(), unfinished, Update::Pod, updates_tx.clone()));
+    watches.spawn(watch_kind(client.clone(), all(), Update::Node, updates_tx.clone()));
+    watches.spawn(watch_kind(client.clone(), all(), Update::Namespace, updates_tx.clone()));
+    watches.spawn(watch_kind(client.clone(), all(), Update::Claim, updates_tx.clone()));
+    watches.spawn(watch_kind(client.clone(), all(), Update::Volume, updates_tx.clone()));
+    watches.spawn(watch_kind(client.clone(), all(), Update::Class, updates_tx.clone()));
+    watches.spawn(watch_kind(client.clone(), all(), Update::Budget, updates_tx.clone()));
+    watches.spawn(watch_kind(client.clone(), all(), Update::ResourceClaim, updates_tx.clone()));
+    watches.spawn(watch_kind(client.clone(), all(), Update::ClaimTemplate, updates_tx.clone()));
+    watches.spawn(watch_kind(client.clone(), all(), Update::Service, updates_tx.clone()));
+}
+
+/// Passes the questions of users to the main loop. Returns only if the main loop has stopped.
+async fn forward_questions(questions: &mut Questions, updates_tx: &mpsc::Sender<Update>) {
+    while let Some(question) = questions.recv().await {
+        if updates_tx.send(Update::Question(question)).await.is_err() {
+            return;
+        }
+    }
+    // No more questions can arrive. Wait forever, because returning would restart the scheduler.
+    std::future::pending().await
+}
+
+/// The start signals for the watches that only some clusters need.
+///
+/// Each token serves as a signal that is given once: cancelling the token *starts* its watch.
+#[derive(Default)]
+pub(super) struct OptionalWatches {
+    /// The signal that starts the watches of the kinds of CSI.
+    csi_needed: CancellationToken,
+    /// The signal that starts the watch of the Events about claims.
+    claim_events_needed: CancellationToken,
+}
+
+impl OptionalWatches {
+    /// Starts the watches of the kinds of CSI, unless they are already running.
+    pub(super) fn start_csi_watches(&self) {
+        self.csi_needed.cancel();
+    }
+
+    /// Starts the watch of the Events about claims, unless it is already running.
+    pub(super) fn start_claim_event_watch(&self) {
+        self.claim_events_needed.cancel();
+    }
+
+    /// Spawns the tasks of the optional watches. Each task does nothing until it gets its signal.
+    fn spawn(&self, watches: &mut JoinSet<()>, client: Client, updates_tx: mpsc::Sender<Update>) {
+        let watch_csi = watch_csi_kinds(client.clone(), updates_tx.clone());
+        watches.spawn(start_when_needed(self.csi_needed.clone(), watch_csi));
+
+        let about_claims =
+            watcher::Config::default().fields("involvedObject.kind=PersistentVolumeClaim");
+        let watch_claim_events = async move {
+            watch_kind(client, about_claims, Update::ClaimEvent, updates_tx).await;
+        };
+        watches.spawn(start_when_needed(self.claim_events_needed.clone(), watch_claim_events));
+    }
 }
 
 /// Starts `watch` once it is `needed`.
-fn when(needed: CancellationToken, watch: impl Future<Output = ()> + Send + 'static) -> Task {
+fn start_when_needed(
+    needed: CancellationToken,
+    watch: impl Future<Output = ()> + Send + 'static,
+) -> BoxedTask {
     Box::pin(async move {
         needed.cancelled().await;
         watch.await;
@@ -91,37 +149,64 @@ fn when(needed: CancellationToken, watch: impl Future<Output = ()> + Send + 'sta
 }
 
 /// Passes the changes of CSI's kinds to the main loop.
-async fn forward_csi(client: Client, tx: mpsc::Sender<Update>) {
-    use CsiChange::{Attachment, Capacity, Driver, Node};
+async fn watch_csi_kinds(client: Client, updates_tx: mpsc::Sender<Update>) {
     let all = watcher::Config::default;
+    let drivers = watch_kind(
+        client.clone(),
+        all(),
+        |change| Update::Csi(CsiChange::Driver(change)),
+        updates_tx.clone(),
+    );
+    let nodes = watch_kind(
+        client.clone(),
+        all(),
+        |change| Update::Csi(CsiChange::Node(change)),
+        updates_tx.clone(),
+    );
+    let capacities = watch_kind(
+        client.clone(),
+        all(),
+        |change| Update::Csi(CsiChange::Capacity(change)),
+        updates_tx.clone(),
+    );
+    let attachments =
+        watch_kind(client, all(), |change| Update::Csi(CsiChange::Attachment(change)), updates_tx);
+
+    // Return as soon as one of the watches stops, so that the scheduler restarts.
     tokio::select! {
-        () = forward(client.clone(), all(), |it| Update::Csi(Driver(it)), tx.clone()) => {}
-        () = forward(client.clone(), all(), |it| Update::Csi(Node(it)), tx.clone()) => {}
-        () = forward(client.clone(), all(), |it| Update::Csi(Capacity(it)), tx.clone()) => {}
-        () = forward(client, all(), |it| Update::Csi(Attachment(it)), tx) => {}
+        () = drivers => {}
+        () = nodes => {}
+        () = capacities => {}
+        () = attachments => {}
     }
 }
 
 /// Passes the changes of one kind to the main loop.
-fn forward<K>(
+fn watch_kind<K>(
     client: Client,
     config: watcher::Config,
-    wrap: fn(Box<Change<K>>) -> Update,
+    to_update: fn(Box<Change<K>>) -> Update,
     updates_tx: mpsc::Sender<Update>,
-) -> Task
+) -> BoxedTask
 where
     K: Resource<DynamicType = ()> + DeserializeOwned + Send + 'static,
 {
     let mut reflector = Reflector::new(Api::all(client), config);
     let watch = async move {
-        while updates_tx.send(wrap(Box::new(reflector.next().await))).await.is_ok() {}
+        loop {
+            let change = Box::new(reflector.next().await);
+            // Sending fails only if the main loop has stopped.
+            if updates_tx.send(to_update(change)).await.is_err() {
+                return;
+            }
+        }
     };
-    guarded(K::plural(&()).into_owned(), Box::pin(watch))
+    catch_watch_panic(K::plural(&()).into_owned(), Box::pin(watch))
 }
 
 /// Ends after a panic of the watch, which restarts the scheduler.
-fn guarded(plural: String, watch: Task) -> Task {
+fn catch_watch_panic(resource: String, watch: BoxedTask) -> BoxedTask {
     Box::pin(async move {
-        let _ = guard(Work::Scheduling, || format!("watch of {plural}"), watch).await;
+        let _ = guard(Work::Scheduling, || format!("watch of {resource}"), watch).await;
     })
 }

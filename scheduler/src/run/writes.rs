@@ -14,118 +14,143 @@ use tokio::sync::{Semaphore, mpsc};
 use tokio::task::{JoinError, JoinSet};
 
 use super::Update;
-use crate::bind::{Binder, Refused};
+use crate::bind::{Binder, RefusalReport};
 use crate::pod_info::PodInfo;
 
 /// Maximum number of concurrent writes. Further writes wait. Their decisions
 /// are already in the cache, so no pod is scheduled twice.
-const WRITES_AT_ONCE: usize = 128;
+const MAX_CONCURRENT_WRITES: usize = 128;
 /// Maximum number of concurrent preemptions.
-const PREEMPTIONS_AT_ONCE: usize = 8;
+const MAX_CONCURRENT_PREEMPTIONS: usize = 8;
 
 /// Background work. Boxed, so that the code that runs it is compiled once.
-pub(super) type Task = Pin<Box<dyn Future<Output = ()> + Send>>;
+pub(super) type BoxedTask = Pin<Box<dyn Future<Output = ()> + Send>>;
 
 /// Queue of writes with its own concurrency limit.
 #[derive(Clone, Copy)]
-pub(super) enum Lane {
-    Usual,
+pub(super) enum WriteLane {
+    Normal,
     /// Preemptions do not queue behind the bindings of other pods.
     Urgent,
 }
 
 /// Lock and unwritten refusal of one pod, shared by its writes.
 #[derive(Default)]
-struct Shared {
-    turn: tokio::sync::Mutex<()>,
-    unwritten: Mutex<Option<(Arc<PodInfo>, Refused)>>,
+struct PodWriteState {
+    /// The lock that a task holds while it writes, so that the pod's writes run one at a time.
+    write_lock: tokio::sync::Mutex<()>,
+    /// The newest report about the pod that is not written yet. The pod's next write sends it.
+    unwritten_report: Mutex<Option<UnwrittenReport>>,
+}
+
+/// A report about why no node fits a pod, which still has to be written to the pod's status.
+struct UnwrittenReport {
+    pod: Arc<PodInfo>,
+    refusal: RefusalReport,
 }
 
 /// Writes that are in progress or wait.
-pub(super) struct Writes {
+pub(super) struct BackgroundWrites {
     binder: Binder,
     updates_tx: mpsc::Sender<Update>,
-    usual: Arc<Semaphore>,
-    urgent: Arc<Semaphore>,
+    normal_permits: Arc<Semaphore>,
+    urgent_permits: Arc<Semaphore>,
     /// Each returns the uid of its pod.
     tasks: JoinSet<String>,
     /// The pods that have tasks, by uid.
-    pods: HashMap<String, Arc<Shared>>,
+    pods: HashMap<String, Arc<PodWriteState>>,
 }
 
-impl Writes {
+impl BackgroundWrites {
     pub(super) fn new(binder: Binder, updates_tx: mpsc::Sender<Update>) -> Self {
         Self {
             binder,
             updates_tx,
-            usual: Arc::new(Semaphore::new(WRITES_AT_ONCE)),
-            urgent: Arc::new(Semaphore::new(PREEMPTIONS_AT_ONCE)),
+            normal_permits: Arc::new(Semaphore::new(MAX_CONCURRENT_WRITES)),
+            urgent_permits: Arc::new(Semaphore::new(MAX_CONCURRENT_PREEMPTIONS)),
             tasks: JoinSet::new(),
             pods: HashMap::new(),
         }
     }
 
     /// Reports why `pod` has no node, before any later write for it.
-    pub(super) fn refuse(&mut self, pod: &Arc<PodInfo>, mut refused: Refused) {
-        let shared = self.pods.entry(pod.uid.clone()).or_default().clone();
-        let mut unwritten = shared.unwritten.lock();
-        match unwritten.take() {
-            Some((_, earlier)) => refused.absorb(earlier),
-            // An empty write sends the refusal. Its task waits for the guard held here.
-            None => self.start(Lane::Usual, pod.clone(), |_, _| async {}),
+    pub(super) fn report_refusal(&mut self, pod: &Arc<PodInfo>, mut refusal: RefusalReport) {
+        let state = self.pods.entry(pod.uid.clone()).or_default().clone();
+        let mut slot = state.unwritten_report.lock();
+
+        if let Some(earlier) = slot.take() {
+            // A task is already waiting to send the earlier report. It will send this one instead.
+            refusal.merge_earlier(earlier.refusal);
+        } else {
+            // Every write first sends the report from the slot, so an empty write is enough. The
+            // new task cannot see the slot until this function has filled and unlocked it.
+            self.start_write(WriteLane::Normal, pod.clone(), |_, _| async {});
         }
-        *unwritten = Some((pod.clone(), refused));
+        *slot = Some(UnwrittenReport { pod: pod.clone(), refusal });
     }
 
     /// Starts a write for `pod`.
-    pub(super) fn start<W: Future<Output = ()> + Send + 'static>(
+    pub(super) fn start_write<W: Future<Output = ()> + Send + 'static>(
         &mut self,
-        lane: Lane,
+        lane: WriteLane,
         pod: Arc<PodInfo>,
         write: impl FnOnce(Binder, Arc<PodInfo>) -> W,
     ) {
-        self.spawn(lane, pod.uid.clone(), Box::pin(write(self.binder.clone(), pod)));
+        let uid = pod.uid.clone();
+        let write = Box::pin(write(self.binder.clone(), pod));
+        self.spawn_write_task(lane, uid, write);
     }
 
-    fn spawn(&mut self, lane: Lane, uid: String, write: Task) {
+    /// Spawns the task that runs `write` for the pod with this UID.
+    fn spawn_write_task(&mut self, lane: WriteLane, uid: String, write: BoxedTask) {
         let permits = match lane {
-            Lane::Usual => self.usual.clone(),
-            Lane::Urgent => self.urgent.clone(),
+            WriteLane::Normal => self.normal_permits.clone(),
+            WriteLane::Urgent => self.urgent_permits.clone(),
         };
         let binder = self.binder.clone();
         let updates_tx = self.updates_tx.clone();
-        let shared = self.pods.entry(uid.clone()).or_default().clone();
-        self.tasks.spawn(subtask(Work::Scheduling, || "a write".into(), async move {
+        let state = self.pods.entry(uid.clone()).or_default().clone();
+
+        let task = async move {
+            // Wait until the lane has a free permit, and no other write for the pod is running.
             let _permit = permits.acquire().await;
-            let _turn = shared.turn.lock().await;
-            let unwritten = shared.unwritten.lock().take();
-            if let Some((pod, refused)) = unwritten
-                && !binder.refuse(&pod, refused).await
-            {
-                // A closed channel means that the scheduler is stopping.
-                let _ = updates_tx.send(Update::NotReported(pod)).await;
+            let _write_guard = state.write_lock.lock().await;
+
+            // Send the pod's unwritten report first, so that it cannot arrive after a binding.
+            let unwritten_report = state.unwritten_report.lock().take();
+            if let Some(UnwrittenReport { pod, refusal }) = unwritten_report {
+                let succeeded = binder.write_refusal(&pod, refusal).await;
+                if !succeeded {
+                    // Sending fails only if the scheduler is stopping, so the error can be ignored.
+                    let _ = updates_tx.send(Update::ReportFailed(pod)).await;
+                }
             }
+
             write.await;
             uid
-        }));
+        };
+        self.tasks.spawn(subtask(Work::Scheduling, || "a write".into(), task));
     }
 
     /// Waits for the end of a write, or its panic. `None` if there is no write.
     pub(super) async fn join_next(&mut self) -> Option<Result<(), JoinError>> {
-        let ended = self.tasks.join_next().await?;
-        Some(ended.map(|uid| self.release(&uid)))
+        let result = self.tasks.join_next().await?;
+        Some(result.map(|uid| self.forget_pod_if_idle(&uid)))
     }
 
     /// Collects all writes that have ended. Fails if one has panicked.
-    pub(super) fn collect(&mut self) -> Result<(), JoinError> {
-        while let Some(ended) = self.tasks.try_join_next() {
-            self.release(&ended?);
+    pub(super) fn collect_finished(&mut self) -> Result<(), JoinError> {
+        while let Some(result) = self.tasks.try_join_next() {
+            let uid = result?;
+            self.forget_pod_if_idle(&uid);
         }
         Ok(())
     }
 
-    fn release(&mut self, uid: &str) {
-        if self.pods.get(uid).is_some_and(|shared| Arc::strong_count(shared) == 1) {
+    fn forget_pod_if_idle(&mut self, uid: &str) {
+        // Each of the pod's tasks has a reference to the state, and the map has one more.
+        let is_idle = self.pods.get(uid).is_some_and(|state| Arc::strong_count(state) == 1);
+        if is_idle {
             self.pods.remove(uid);
         }
     }
@@ -144,49 +169,54 @@ mod tests {
     use tokio::sync::oneshot;
 
     use super::*;
-    use crate::bind::Nomination;
-    use crate::queue::Report;
+    use crate::bind::NominationChange;
+    use crate::queue::ReportKind;
     use crate::testing::pod;
 
     /// The status of a patch, and a channel whose end answers it.
-    type Asked = (Value, oneshot::Sender<()>);
+    type ReceivedPatch = (Value, oneshot::Sender<()>);
 
-    fn writes() -> (Writes, mpsc::Receiver<Asked>) {
-        let (asked_tx, asked_rx) = mpsc::channel(8);
+    fn writes_with_fake_api() -> (BackgroundWrites, mpsc::Receiver<ReceivedPatch>) {
+        let (patches_tx, patches_rx) = mpsc::channel(8);
         let api = tower::service_fn(move |request: http::Request<Body>| {
-            let asked_tx = asked_tx.clone();
+            let patches_tx = patches_tx.clone();
             let (answer_tx, answer_rx) = oneshot::channel();
             async move {
                 let body = request.into_body().collect_bytes().await.unwrap();
                 let patch: Value = serde_json::from_slice(&body).unwrap();
-                asked_tx.send((patch["status"].clone(), answer_tx)).await.unwrap();
+                patches_tx.send((patch["status"].clone(), answer_tx)).await.unwrap();
                 let _ = answer_rx.await;
                 http::Response::builder().body(Body::from(b"{}".to_vec()))
             }
         });
         let client = kube::Client::new(api, "default");
         let (recorder, _) = Recorder::new(client.clone(), RecorderOptions::default());
-        (Writes::new(Binder::new(client, recorder), mpsc::channel(1).0), asked_rx)
+        (BackgroundWrites::new(Binder::new(client, recorder), mpsc::channel(1).0), patches_rx)
     }
 
-    fn refused(message: &str, report: Report, nomination: Nomination) -> Refused {
-        Refused { message: message.into(), report: Some(report), nomination }
+    fn refusal_report(
+        message: &str,
+        report: ReportKind,
+        nomination: NominationChange,
+    ) -> RefusalReport {
+        RefusalReport { message: message.into(), kind: Some(report), nomination }
     }
 
     #[tokio::test]
     async fn a_slow_refusal_holds_up_only_its_own_pod() {
-        let (mut writes, mut asked) = writes();
+        let (mut writes, mut patches_rx) = writes_with_fake_api();
         let (bound_tx, mut bound_rx) = mpsc::channel(2);
         let [slow, other] = ["slow", "other"].map(|name| Arc::new(pod(name, json!({}))));
-        writes.refuse(&slow, refused("full", Report::First, Nomination::Keep));
-        let unanswered = asked.recv().await;
+        writes.report_refusal(
+            &slow,
+            refusal_report("full", ReportKind::First, NominationChange::Keep),
+        );
+        let unanswered = patches_rx.recv().await;
         for pod in [slow, other] {
             let bound_tx = bound_tx.clone();
-            writes.start(
-                Lane::Usual,
-                pod,
-                |_, pod| async move { bound_tx.send(pod).await.unwrap() },
-            );
+            writes.start_write(WriteLane::Normal, pod, |_, pod| async move {
+                bound_tx.send(pod).await.unwrap()
+            });
         }
         assert_eq!(bound_rx.recv().await.unwrap().name, "other");
         drop(unanswered);
@@ -197,14 +227,18 @@ mod tests {
 
     #[tokio::test]
     async fn waiting_refusals_become_one_that_a_preemption_takes_along() {
-        let (mut writes, mut asked) = writes();
+        let (mut writes, mut patches_rx) = writes_with_fake_api();
         let pod = Arc::new(pod("p", json!({})));
-        writes.usual.forget_permits(WRITES_AT_ONCE);
-        writes.refuse(&pod, refused("old", Report::First, Nomination::Set("a".into())));
-        writes.refuse(&pod, refused("new", Report::Again, Nomination::Keep));
+        writes.normal_permits.forget_permits(MAX_CONCURRENT_WRITES);
+        writes.report_refusal(
+            &pod,
+            refusal_report("old", ReportKind::First, NominationChange::Set("a".into())),
+        );
+        writes
+            .report_refusal(&pod, refusal_report("new", ReportKind::Again, NominationChange::Keep));
         assert_eq!(writes.len(), 1);
-        writes.start(Lane::Urgent, pod, |_, _| async {});
-        let (status, _) = asked.recv().await.unwrap();
+        writes.start_write(WriteLane::Urgent, pod, |_, _| async {});
+        let (status, _) = patches_rx.recv().await.unwrap();
         assert_eq!(status["conditions"][0]["message"], "new");
         assert!(status["conditions"][0]["lastTransitionTime"].is_string());
         assert_eq!(status["nominatedNodeName"], "a");

@@ -10,7 +10,7 @@ use skiff_api::selector::LabelSelector;
 use skiff_api::volume::{SELECTED_NODE, class_of_claim};
 use skiff_client::{Change, Key};
 
-use super::{Volumes, Wants, annotation, claims_of, volume_name};
+use super::{Volumes, Wants, claim_annotation, claims_of, volume_name};
 use crate::node_info::NodeInfo;
 
 /// A change of one of the kinds that describe drivers.
@@ -22,135 +22,180 @@ pub(crate) enum CsiChange {
 }
 
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Csi {
+pub(crate) struct CsiCache {
     /// The drivers that publish their capacity.
-    publishers: Watched<()>,
+    drivers_with_capacity: GroupedWatchCache<()>,
     /// For each node, the greatest number of volumes by driver.
-    limits: Watched<HashMap<String, usize>>,
+    volume_limits: GroupedWatchCache<HashMap<String, usize>>,
     /// Nodes and the size of the largest new volume there, with the class in place of a namespace.
-    capacities: Watched<(LabelSelector, Quantity)>,
+    capacities: GroupedWatchCache<(LabelSelector, Quantity)>,
     /// The names of attached volumes, with the node in place of a namespace.
-    attachments: Watched<String>,
+    attachments: GroupedWatchCache<String>,
 }
 
-impl Csi {
+impl CsiCache {
     pub(crate) fn apply(&mut self, change: CsiChange) {
-        let key =
+        let key_in_group =
             |group: &str, uid: &Option<String>| Key::new(group, uid.as_deref().unwrap_or_default());
+
         match change {
-            CsiChange::Driver(change) => self.publishers.apply(*change, |driver| {
-                (
-                    Key::of(&driver.metadata),
-                    (driver.spec.storage_capacity == Some(true)).then_some(()),
-                )
+            CsiChange::Driver(change) => self.drivers_with_capacity.apply(*change, |driver| {
+                let publishes_capacity = driver.spec.storage_capacity == Some(true);
+                (Key::of(&driver.metadata), publishes_capacity.then_some(()))
             }),
-            CsiChange::Node(change) => self.limits.apply(*change, |node| {
+            CsiChange::Node(change) => self.volume_limits.apply(*change, |node| {
                 let limits = node.spec.drivers.into_iter().filter_map(|driver| {
-                    Some((driver.name, usize::try_from(driver.allocatable?.count?).ok()?))
+                    let max_volumes = usize::try_from(driver.allocatable?.count?).ok()?;
+                    Some((driver.name, max_volumes))
                 });
                 (Key::of(&node.metadata), Some(limits.collect()))
             }),
-            CsiChange::Capacity(change) => self.capacities.apply(*change, |one| {
-                let nodes = one.node_topology.and_then(|it| LabelSelector::from_object(&it).ok());
-                let size =
-                    one.maximum_volume_size.or(one.capacity).and_then(|it| it.0.parse().ok());
-                (key(&one.storage_class_name, &one.metadata.uid), nodes.zip(size))
+            CsiChange::Capacity(change) => self.capacities.apply(*change, |capacity| {
+                let key = key_in_group(&capacity.storage_class_name, &capacity.metadata.uid);
+                let node_selector = capacity
+                    .node_topology
+                    .and_then(|selector| LabelSelector::from_object(&selector).ok());
+                let largest_volume = capacity.maximum_volume_size.or(capacity.capacity);
+                let largest_volume =
+                    largest_volume.and_then(|size| size.0.parse::<Quantity>().ok());
+                (key, node_selector.zip(largest_volume))
             }),
-            CsiChange::Attachment(change) => self.attachments.apply(*change, |one| {
-                (
-                    key(&one.spec.node_name, &one.metadata.uid),
-                    one.spec.source.persistent_volume_name,
-                )
+            CsiChange::Attachment(change) => self.attachments.apply(*change, |attachment| {
+                let key = key_in_group(&attachment.spec.node_name, &attachment.metadata.uid);
+                (key, attachment.spec.source.persistent_volume_name)
             }),
         }
     }
 
     pub(crate) fn is_listed(&self) -> bool {
-        self.publishers.is_listed
-            && self.limits.is_listed
+        self.drivers_with_capacity.is_listed
+            && self.volume_limits.is_listed
             && self.capacities.is_listed
             && self.attachments.is_listed
     }
 }
 
 /// A driver, and a handle or the uid of a claim that has no volume yet.
-type Identity<'a> = (&'a str, &'a str);
+type CsiVolumeId<'a> = (&'a str, &'a str);
 
 impl Volumes {
     /// Whether the volumes that are new to the node would exceed a driver's limit. A volume
     /// counts once, and until it is detached.
-    pub(super) fn exceeds_limit(&self, wants: &Wants<'_>, node: &NodeInfo) -> bool {
-        let limits = self.csi.limits.get(node.name());
-        let Some(limits) = limits.filter(|limits| !limits.is_empty()) else { return false };
-        let claims = node.pods.iter().flat_map(|pod| claims_of(pod));
-        let used = claims.filter_map(|key| self.identity_of(self.claims.get(&key)?));
-        let attached = self.csi.attachments.within(node.name());
-        let attached = attached.filter_map(|name| identity(self.volumes.get(name)?));
-        let mut all: HashSet<Identity<'_>> = used.chain(attached).collect();
-        let delayed = wants.delayed.iter().filter_map(|claim| self.identity_of(claim));
-        wants.bound.iter().copied().filter_map(identity).chain(delayed).any(|new| {
-            all.insert(new)
-                && limits
-                    .get(new.0)
-                    .is_some_and(|limit| all.iter().filter(|one| one.0 == new.0).count() > *limit)
-        })
+    pub(super) fn exceeds_volume_limit(&self, wants: &Wants<'_>, node: &NodeInfo) -> bool {
+        let Some(limits) = self.csi.volume_limits.get(node.name()) else { return false };
+        if limits.is_empty() {
+            return false;
+        }
+
+        // Collect the volumes that the node's pods use, and the volumes that are still attached.
+        let claims_on_node = node.pods.iter().flat_map(|pod| claims_of(pod));
+        let used =
+            claims_on_node.filter_map(|key| self.csi_volume_id_of_claim(self.claims.get(&key)?));
+        let attached_names = self.csi.attachments.values_in_group(node.name());
+        let attached = attached_names.filter_map(|name| csi_volume_id(self.volumes.get(name)?));
+        let mut volumes_on_node: HashSet<CsiVolumeId<'_>> = used.chain(attached).collect();
+
+        // Add the new pod's volumes one by one, and check the limit of each volume's driver.
+        let existing = wants.bound_volumes.iter().copied().filter_map(csi_volume_id);
+        let planned =
+            wants.waiting_claims.iter().filter_map(|claim| self.csi_volume_id_of_claim(claim));
+        for (driver, handle) in existing.chain(planned) {
+            let is_new_on_node = volumes_on_node.insert((driver, handle));
+            if !is_new_on_node {
+                continue;
+            }
+            let Some(limit) = limits.get(driver) else { continue };
+            let volume_count =
+                volumes_on_node.iter().filter(|(other_driver, _)| *other_driver == driver).count();
+            if volume_count > *limit {
+                return true;
+            }
+        }
+        false
     }
 
-    fn identity_of<'a>(&'a self, claim: &'a PersistentVolumeClaim) -> Option<Identity<'a>> {
+    fn csi_volume_id_of_claim<'a>(
+        &'a self,
+        claim: &'a PersistentVolumeClaim,
+    ) -> Option<CsiVolumeId<'a>> {
         match volume_name(claim).and_then(|name| self.volumes.get(name)) {
-            Some(volume) => identity(volume),
-            None => Some((self.class(claim)?.provisioner.as_str(), claim.metadata.uid.as_deref()?)),
+            Some(volume) => csi_volume_id(volume),
+            None => {
+                let class = self.storage_class_of(claim)?;
+                let claim_uid = claim.metadata.uid.as_deref()?;
+                Some((class.provisioner.as_str(), claim_uid))
+            }
         }
     }
 
     /// Whether the driver has room for the claim on the node, if it publishes that. With a
     /// selected node, the room may have gone to this very claim.
-    pub(super) fn has_capacity(&self, claim: &PersistentVolumeClaim, node: &NodeInfo) -> bool {
-        let driver = self.class(claim).map(|class| &class.provisioner);
-        let is_published = driver.is_some_and(|name| self.csi.publishers.get(name).is_some());
-        if !is_published || annotation(claim, SELECTED_NODE).is_some() {
+    pub(super) fn has_storage_capacity(
+        &self,
+        claim: &PersistentVolumeClaim,
+        node: &NodeInfo,
+    ) -> bool {
+        let driver = self.storage_class_of(claim).map(|class| &class.provisioner);
+        let publishes_capacity =
+            driver.is_some_and(|name| self.csi.drivers_with_capacity.get(name).is_some());
+        if !publishes_capacity {
             return true;
         }
-        let requests =
-            claim.spec.as_ref().and_then(|spec| spec.resources.as_ref()?.requests.as_ref());
-        let size = requests.and_then(|all| all.get("storage")?.0.parse::<Quantity>().ok());
-        let mut capacities = self.csi.capacities.within(class_of_claim(claim).unwrap_or_default());
-        capacities
-            .any(|(nodes, largest)| Some(*largest) >= size && nodes.matches(|key| node.label(key)))
+
+        // If the claim has a selected node, its own volume may already have used up the capacity.
+        if claim_annotation(claim, SELECTED_NODE).is_some() {
+            return true;
+        }
+
+        let resources = claim.spec.as_ref().and_then(|spec| spec.resources.as_ref());
+        let storage_request =
+            resources.and_then(|resources| resources.requests.as_ref()?.get("storage"));
+        let requested_size = storage_request.and_then(|size| size.0.parse::<Quantity>().ok());
+
+        let class_name = class_of_claim(claim).unwrap_or_default();
+        let mut capacities = self.csi.capacities.values_in_group(class_name);
+        capacities.any(|(node_selector, largest_volume)| {
+            // `None` is smaller than any size, so a claim without a valid request always has room.
+            let is_large_enough = Some(*largest_volume) >= requested_size;
+            is_large_enough && node_selector.matches(|key| node.label(key))
+        })
     }
 }
 
-fn identity(volume: &PersistentVolume) -> Option<Identity<'_>> {
+fn csi_volume_id(volume: &PersistentVolume) -> Option<CsiVolumeId<'_>> {
     skiff_api::csi::source(volume)
         .map(|source| (source.driver.as_str(), source.volume_handle.as_str()))
 }
 
 /// Projections of one kind, under keys of the caller's choice.
 #[derive(Debug, Clone)]
-struct Watched<V> {
+struct GroupedWatchCache<V> {
     /// By the key's namespace, then by its name.
     groups: HashMap<String, HashMap<String, V>>,
     is_listed: bool,
 }
 
-impl<V> Default for Watched<V> {
+impl<V> Default for GroupedWatchCache<V> {
     fn default() -> Self {
         Self { groups: HashMap::new(), is_listed: false }
     }
 }
 
-impl<V> Watched<V> {
-    fn apply<K>(&mut self, change: Change<K>, project: impl FnOnce(K) -> (Key, Option<V>)) {
+impl<V> GroupedWatchCache<V> {
+    fn apply<K>(&mut self, change: Change<K>, to_entry: impl FnOnce(K) -> (Key, Option<V>)) {
         match change {
             Change::Listing => *self = Self::default(),
             Change::Listed(_) => self.is_listed = true,
-            Change::Put(object) => match project(object) {
+            Change::Put(object) => match to_entry(object) {
                 (key, Some(value)) => {
                     self.groups.entry(key.namespace).or_default().insert(key.name, value);
                 }
                 (key, None) => self.remove(&key),
             },
-            Change::Delete(object) => self.remove(&project(object).0),
+            Change::Delete(object) => {
+                let (key, _) = to_entry(object);
+                self.remove(&key);
+            }
         }
     }
 
@@ -168,7 +213,7 @@ impl<V> Watched<V> {
     }
 
     /// The projections of one group, in no order.
-    fn within(&self, group: &str) -> impl Iterator<Item = &V> {
+    fn values_in_group(&self, group: &str) -> impl Iterator<Item = &V> {
         self.groups.get(group).into_iter().flat_map(HashMap::values)
     }
 }

@@ -25,8 +25,8 @@ use skiff_api::volume::{
     WAIT_FOR_CONSUMER, best_match, claim_name, class_of_claim, is_bound_to, is_built_in,
 };
 
-use self::csi::Csi;
-use self::obstacle::{ClaimEvents, events_key};
+use self::csi::CsiCache;
+use self::obstacle::{ClaimEvents, claim_events_key};
 use crate::filter::{NO_CAPACITY, Refusal, TOO_MANY_VOLUMES};
 use crate::node_info::NodeInfo;
 use crate::pod_info::PodInfo;
@@ -40,16 +40,16 @@ pub struct Volumes {
     claims: HashMap<ClaimKey, Arc<PersistentVolumeClaim>>,
     volumes: BTreeMap<String, Arc<PersistentVolume>>,
     classes: HashMap<String, Arc<StorageClass>>,
-    assumed: HashMap<ClaimKey, Assumed>,
+    assumed: HashMap<ClaimKey, AssumedChoice>,
     /// Nodes that Skiff's provisioner rejects, since they name no directory for volumes.
-    without_directory: BTreeSet<String>,
-    pub(crate) csi: Csi,
+    nodes_without_directory: BTreeSet<String>,
+    pub(crate) csi: CsiCache,
     events: HashMap<(String, String), ClaimEvents>,
 }
 
 /// Node and volume chosen for a claim, not yet confirmed by a watch.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Assumed {
+struct AssumedChoice {
     node: String,
     volume: Option<String>,
 }
@@ -67,7 +67,7 @@ impl Choice {
     /// The claim of the choice.
     pub fn claim(&self) -> ClaimKey {
         let (Self::Take(claim, _) | Self::Provision(claim, _)) = self;
-        key_of(claim)
+        claim_key(claim)
     }
 }
 
@@ -95,30 +95,30 @@ pub(crate) enum ClaimError {
 /// Requirements of a pod's claims.
 #[derive(Debug, Default)]
 pub struct Wants<'a> {
-    bound: Vec<&'a PersistentVolume>,
-    delayed: Vec<&'a Arc<PersistentVolumeClaim>>,
+    bound_volumes: Vec<&'a PersistentVolume>,
+    waiting_claims: Vec<&'a Arc<PersistentVolumeClaim>>,
     /// Other pods that use a claim with the access mode `ReadWriteOncePod`.
-    users: Vec<&'a Arc<PodInfo>>,
+    conflicting_pods: Vec<&'a Arc<PodInfo>>,
 }
 
 impl Wants<'_> {
     /// Whether the pod has no claims.
     pub fn is_empty(&self) -> bool {
-        self.bound.is_empty() && self.delayed.is_empty()
+        self.bound_volumes.is_empty() && self.waiting_claims.is_empty()
     }
 
     /// Whether the pod must wait for claims after its node is chosen.
     pub fn must_wait(&self) -> bool {
-        !self.delayed.is_empty()
+        !self.waiting_claims.is_empty()
     }
 }
 
-fn key_of(claim: &PersistentVolumeClaim) -> ClaimKey {
+fn claim_key(claim: &PersistentVolumeClaim) -> ClaimKey {
     let meta = &claim.metadata;
     (meta.namespace.clone().unwrap_or_default(), meta.name.clone().unwrap_or_default())
 }
 
-fn annotation<'a>(claim: &'a PersistentVolumeClaim, key: &str) -> Option<&'a str> {
+fn claim_annotation<'a>(claim: &'a PersistentVolumeClaim, key: &str) -> Option<&'a str> {
     claim.metadata.annotations.as_ref()?.get(key).map(String::as_str)
 }
 
@@ -126,12 +126,13 @@ fn volume_name(claim: &PersistentVolumeClaim) -> Option<&str> {
     claim.spec.as_ref()?.volume_name.as_deref().filter(|name| !name.is_empty())
 }
 
-fn claim_uid(volume: &PersistentVolume) -> Option<&str> {
-    volume.spec.as_ref()?.claim_ref.as_ref()?.uid.as_deref().filter(|uid| !uid.is_empty())
+fn reserving_claim_uid(volume: &PersistentVolume) -> Option<&str> {
+    let claim_ref = volume.spec.as_ref()?.claim_ref.as_ref()?;
+    claim_ref.uid.as_deref().filter(|uid| !uid.is_empty())
 }
 
 pub(crate) fn is_bound(claim: &PersistentVolumeClaim) -> bool {
-    volume_name(claim).is_some() && annotation(claim, BIND_COMPLETED).is_some()
+    volume_name(claim).is_some() && claim_annotation(claim, BIND_COMPLETED).is_some()
 }
 
 fn is_lost(claim: &PersistentVolumeClaim) -> bool {
@@ -149,31 +150,38 @@ impl Volumes {
     /// Adds or replaces a claim. Its assumed choice ends when the claim is
     /// bound, or when the provisioner rejects the node.
     pub fn upsert_claim(&mut self, claim: PersistentVolumeClaim) {
-        let key = key_of(&claim);
-        let selected = self.claims.get(&key).and_then(|old| annotation(old, SELECTED_NODE));
-        let given_back = selected.is_some() && selected != annotation(&claim, SELECTED_NODE);
-        if is_bound(&claim) || given_back {
+        let key = claim_key(&claim);
+        // A provisioner rejects the selected node by removing the claim's annotation.
+        let old_claim = self.claims.get(&key);
+        let old_node = old_claim.and_then(|old_claim| claim_annotation(old_claim, SELECTED_NODE));
+        let new_node = claim_annotation(&claim, SELECTED_NODE);
+        let is_node_rejected = old_node.is_some() && old_node != new_node;
+
+        if is_bound(&claim) || is_node_rejected {
             self.assumed.remove(&key);
         }
         if is_bound(&claim) {
-            self.events.remove(&events_key(&claim));
+            self.events.remove(&claim_events_key(&claim));
         }
         self.claims.insert(key, Arc::new(claim));
     }
 
     /// Removes a claim.
     pub fn remove_claim(&mut self, claim: &PersistentVolumeClaim) {
-        let key = key_of(claim);
+        let key = claim_key(claim);
         self.assumed.remove(&key);
-        self.events.remove(&events_key(claim));
+        self.events.remove(&claim_events_key(claim));
         self.claims.remove(&key);
     }
 
     /// Adds or replaces a volume. Its assumed choice ends when its reservation does.
     pub fn upsert_volume(&mut self, volume: PersistentVolume) {
         let name = volume.metadata.name.clone().unwrap_or_default();
-        let reserved = self.volumes.get(&name).and_then(|old| claim_uid(old));
-        if reserved.is_some() && reserved != claim_uid(&volume) {
+        let old_volume = self.volumes.get(&name);
+        let old_claim_uid = old_volume.and_then(|old_volume| reserving_claim_uid(old_volume));
+        let has_lost_reservation =
+            old_claim_uid.is_some() && old_claim_uid != reserving_claim_uid(&volume);
+        if has_lost_reservation {
             self.remove_volume(&volume);
         }
         self.volumes.insert(name, Arc::new(volume));
@@ -200,15 +208,15 @@ impl Volumes {
     pub(crate) fn upsert_node(&mut self, node: &Node) -> bool {
         let name = node.metadata.name.as_deref().unwrap_or_default();
         let annotations = node.metadata.annotations.as_ref();
-        if annotations.is_some_and(|all| all.contains_key(LOCAL_VOLUMES_DIR)) {
-            self.without_directory.remove(name)
+        if annotations.is_some_and(|annotations| annotations.contains_key(LOCAL_VOLUMES_DIR)) {
+            self.nodes_without_directory.remove(name)
         } else {
-            self.without_directory.insert(name.to_owned())
+            self.nodes_without_directory.insert(name.to_owned())
         }
     }
 
     pub(crate) fn remove_node(&mut self, name: &str) {
-        self.without_directory.remove(name);
+        self.nodes_without_directory.remove(name);
     }
 
     /// Removes all claims before a new list, and the assumed choices: their end may be missed.
@@ -235,7 +243,7 @@ impl Volumes {
                 Choice::Take(_, volume) => volume.metadata.name.clone(),
                 Choice::Provision(..) => None,
             };
-            self.assumed.insert(choice.claim(), Assumed { node: node.to_owned(), volume });
+            self.assumed.insert(choice.claim(), AssumedChoice { node: node.to_owned(), volume });
         }
     }
 
@@ -253,186 +261,277 @@ impl Volumes {
 
     /// Whether one of the pod's claims is still getting its volume. The watches may show a bound
     /// claim before its new volume.
-    pub(crate) fn is_binding(&self, pod: &PodInfo) -> bool {
+    pub(crate) fn has_claim_being_bound(&self, pod: &PodInfo) -> bool {
+        if self.has_assumed(pod) {
+            return true;
+        }
+        let is_unknown_volume = |name: &str| !self.volumes.contains_key(name);
         let mut claims = claims_of(pod).filter_map(|key| self.claims.get(&key));
-        let is_unknown = |name: &str| !self.volumes.contains_key(name);
-        self.has_assumed(pod)
-            || claims.any(|claim| {
-                is_bound(claim) && !is_lost(claim) && volume_name(claim).is_some_and(is_unknown)
-            })
+        claims.any(|claim| {
+            is_bound(claim) && !is_lost(claim) && volume_name(claim).is_some_and(is_unknown_volume)
+        })
     }
 
     /// Returns the requirements of the pod's claims, or the reason why no node
     /// can meet them. `pods` are all that have a node, and the nominees that go first.
-    pub(crate) fn wants_among<'a>(
+    pub(crate) fn claim_requirements_among<'a>(
         &'a self,
         pod: &PodInfo,
         pods: impl Iterator<Item = &'a Arc<PodInfo>> + Clone,
     ) -> Result<Wants<'a>, ClaimError> {
-        let mut wants = Wants::default();
+        let mut requirements = Wants::default();
         for source in pod.spec.volumes.iter().flatten() {
             let Some(name) = claim_name(&pod.name, source) else { continue };
             let key = (pod.namespace.clone(), name.clone());
-            let claim = self.usable_claim(pod, &key, source.ephemeral.is_some())?;
-            if wants.delayed.iter().any(|known| Arc::ptr_eq(known, claim)) {
+            let claim = self.find_usable_claim(pod, &key, source.ephemeral.is_some())?;
+
+            // A pod may refer to the same claim twice, but the claim needs only one volume.
+            if requirements.waiting_claims.iter().any(|known| Arc::ptr_eq(known, claim)) {
                 continue;
             }
+
             if is_bound(claim) {
-                let volume = volume_name(claim).unwrap_or_default();
-                let Some(found) = self.volumes.get(volume).filter(|_| !is_lost(claim)) else {
-                    return Err(ClaimError::Lost { name, volume: volume.to_owned() });
-                };
-                if let Some(why) = skiff_api::volume_transfer::blocked(found) {
-                    return Err(ClaimError::InTransfer(why));
-                }
-                wants.bound.push(found);
-            } else if volume_name(claim).is_none() && self.waits(claim) {
-                wants.delayed.push(claim);
+                requirements.bound_volumes.push(self.find_bound_volume(claim, name)?);
+            } else if volume_name(claim).is_none() && self.waits_for_first_consumer(claim) {
+                requirements.waiting_claims.push(claim);
             } else {
                 return Err(ClaimError::Unbound);
             }
-            let modes = claim.spec.as_ref().and_then(|spec| spec.access_modes.as_deref());
-            if modes.unwrap_or_default().iter().any(|mode| mode == "ReadWriteOncePod") {
-                let uses = |other: &&Arc<PodInfo>| {
-                    other.uid != pod.uid && claims_of(other).any(|used| used == key)
+
+            let access_modes = claim.spec.as_ref().and_then(|spec| spec.access_modes.as_deref());
+            let allows_only_one_pod =
+                access_modes.unwrap_or_default().iter().any(|mode| mode == "ReadWriteOncePod");
+            if allows_only_one_pod {
+                let uses_same_claim = |other: &&Arc<PodInfo>| {
+                    other.uid != pod.uid && claims_of(other).any(|other_key| other_key == key)
                 };
-                wants.users.extend(pods.clone().filter(uses));
+                requirements.conflicting_pods.extend(pods.clone().filter(uses_same_claim));
             }
         }
-        Ok(wants)
+        Ok(requirements)
     }
 
-    fn usable_claim(
+    /// Returns the volume of the bound `claim`, whose name is `name`. Fails if the volume is lost,
+    /// or if a transfer blocks the volume.
+    fn find_bound_volume(
+        &self,
+        claim: &PersistentVolumeClaim,
+        name: String,
+    ) -> Result<&PersistentVolume, ClaimError> {
+        let bound_name = volume_name(claim).unwrap_or_default();
+        let volume: &PersistentVolume = match self.volumes.get(bound_name) {
+            Some(volume) if !is_lost(claim) => volume,
+            _ => return Err(ClaimError::Lost { name, volume: bound_name.to_owned() }),
+        };
+        if let Some(reason) = skiff_api::volume_transfer::blocked(volume) {
+            return Err(ClaimError::InTransfer(reason));
+        }
+        Ok(volume)
+    }
+
+    fn find_usable_claim(
         &self,
         pod: &PodInfo,
         key: &ClaimKey,
         is_ephemeral: bool,
     ) -> Result<&Arc<PersistentVolumeClaim>, ClaimError> {
         let (_, name) = key;
-        let claim = self.claims.get(key).ok_or_else(|| match is_ephemeral {
-            true => ClaimError::NotCreatedYet(name.clone()),
-            false => ClaimError::NotFound(name.clone()),
-        })?;
+        let Some(claim) = self.claims.get(key) else {
+            if is_ephemeral {
+                return Err(ClaimError::NotCreatedYet(name.clone()));
+            }
+            return Err(ClaimError::NotFound(name.clone()));
+        };
         if claim.metadata.deletion_timestamp.is_some() {
             return Err(ClaimError::Deleting(name.clone()));
         }
-        // The claim of an earlier pod with this name is about to go. If the pod were bound
-        // now, nobody would choose a node for its own claim.
+
+        // An ephemeral claim may still belong to an earlier pod with the same name, and will then be
+        // deleted soon. If the new pod were bound now, nobody would select a node for its own claim.
         let mut owners = claim.metadata.owner_references.iter().flatten();
-        if is_ephemeral && !owners.any(|one| one.uid == pod.uid && one.controller == Some(true)) {
+        let is_owned_by_pod =
+            owners.any(|owner| owner.uid == pod.uid && owner.controller == Some(true));
+        if is_ephemeral && !is_owned_by_pod {
             let (namespace, name) = key.clone();
             return Err(ClaimError::NotOwned { namespace, name, pod: pod.name.clone() });
         }
         Ok(claim)
     }
 
-    fn class(&self, claim: &PersistentVolumeClaim) -> Option<&Arc<StorageClass>> {
+    fn storage_class_of(&self, claim: &PersistentVolumeClaim) -> Option<&Arc<StorageClass>> {
         self.classes.get(class_of_claim(claim)?)
     }
 
-    fn waits(&self, claim: &PersistentVolumeClaim) -> bool {
-        let class = self.class(claim);
+    fn waits_for_first_consumer(&self, claim: &PersistentVolumeClaim) -> bool {
+        let class = self.storage_class_of(claim);
         class.is_some_and(|class| class.volume_binding_mode.as_deref() == Some(WAIT_FOR_CONSUMER))
     }
 
     /// Checks whether the claims can be used on the node, which may lack pods that
     /// are to be preempted.
     pub fn filter(&self, wants: &Wants<'_>, node: &NodeInfo) -> Result<(), Refusal> {
-        let is_victim = |user: &Arc<PodInfo>| {
-            user.node.as_deref() == Some(node.name())
-                && !node.pods.iter().any(|pod| pod.uid == user.uid)
+        // A pod that uses a `ReadWriteOncePod` claim blocks the claim, unless preemption has removed
+        // that pod from the simulated node.
+        let is_victim = |other: &Arc<PodInfo>| {
+            let is_bound_here = other.node.as_deref() == Some(node.name());
+            is_bound_here && !node.pods.iter().any(|pod| pod.uid == other.uid)
         };
-        if !wants.users.iter().all(|user| is_victim(user)) {
+        if !wants.conflicting_pods.iter().all(|other| is_victim(other)) {
             return Err(Refusal::VolumeTaken);
         }
-        if !wants.bound.iter().all(|volume| reaches(volume, node) && is_in_zone(volume, node)) {
+
+        let are_volumes_accessible = wants
+            .bound_volumes
+            .iter()
+            .all(|volume| is_accessible_from(volume, node) && is_in_volume_zone(volume, node));
+        if !are_volumes_accessible {
             return Err(Refusal::VolumeElsewhere);
         }
-        if self.exceeds_limit(wants, node) {
+
+        if self.exceeds_volume_limit(wants, node) {
             return Err(TOO_MANY_VOLUMES);
         }
-        if wants.delayed.is_empty() { Ok(()) } else { self.choose(wants, node).map(drop) }
+
+        // Each unbound claim must be able to get a volume on this node.
+        if !wants.waiting_claims.is_empty() {
+            self.choose(wants, node)?;
+        }
+        Ok(())
     }
 
     /// Chooses volumes for the waiting claims on the node. A claim with an
     /// assumed choice needs no other, but must stay on its node unless it is shared.
     pub fn choose(&self, wants: &Wants<'_>, node: &NodeInfo) -> Result<Vec<Choice>, Refusal> {
         let mut choices = Vec::new();
-        let mut used: BTreeSet<&str> =
+        let mut taken_volumes: BTreeSet<&str> =
             self.assumed.values().filter_map(|assumed| assumed.volume.as_deref()).collect();
-        for claim in &wants.delayed {
-            if let Some(assumed) = self.assumed.get(&key_of(claim)) {
-                let reaches_here = || match &assumed.volume {
-                    Some(name) => self.volumes.get(name).is_some_and(|it| reaches(it, node)),
-                    None => self.may_provision(claim, node),
-                };
-                if assumed.node != node.name() && !(self.is_shared(claim) && reaches_here()) {
+
+        for claim in &wants.waiting_claims {
+            if let Some(assumed) = self.assumed.get(&claim_key(claim)) {
+                if !self.is_assumed_choice_usable_on(claim, assumed, node) {
                     return Err(Refusal::NoVolume);
                 }
                 continue;
             }
-            let free = self.volumes.values().map(AsRef::as_ref);
-            let free = free.filter(|volume: &&PersistentVolume| {
-                !used.contains(volume.metadata.name.as_deref().unwrap_or_default())
-            });
-            let here = |volume: &PersistentVolume| reaches(volume, node);
-            // With a selected node, a provisioner is at work already.
-            let found = best_match(claim, free, Place::Reached(&here))
-                .filter(|_| annotation(claim, SELECTED_NODE).is_none())
-                .filter(|volume| is_bound_to(volume, claim) || !self.needs_data(claim))
-                .and_then(|volume| self.volumes.get(volume.metadata.name.as_ref()?));
-            if let Some(volume) = found {
-                used.insert(volume.metadata.name.as_deref().unwrap_or_default());
+
+            // Prefer an existing free volume.
+            if let Some(volume) = self.find_free_volume(claim, node, &taken_volumes) {
+                taken_volumes.insert(volume.metadata.name.as_deref().unwrap_or_default());
                 choices.push(Choice::Take(Arc::clone(claim), Arc::clone(volume)));
-            } else if !self.may_provision(claim, node) {
+                continue;
+            }
+
+            // Otherwise, a provisioner must create a new volume.
+            if !self.may_provision_on(claim, node) {
                 return Err(Refusal::NoVolume);
-            } else if self.has_capacity(claim, node) {
-                let home = annotation(claim, SELECTED_NODE).unwrap_or(node.name());
-                choices.push(Choice::Provision(Arc::clone(claim), home.to_owned()));
-            } else {
+            }
+            if !self.has_storage_capacity(claim, node) {
                 return Err(NO_CAPACITY);
             }
+            let selected_node = claim_annotation(claim, SELECTED_NODE).unwrap_or(node.name());
+            choices.push(Choice::Provision(Arc::clone(claim), selected_node.to_owned()));
         }
         Ok(choices)
     }
 
+    /// Returns `true` if a pod on `node` can use `claim`, for which the scheduler has already made
+    /// the choice `assumed`.
+    fn is_assumed_choice_usable_on(
+        &self,
+        claim: &PersistentVolumeClaim,
+        assumed: &AssumedChoice,
+        node: &NodeInfo,
+    ) -> bool {
+        if assumed.node == node.name() {
+            return true;
+        }
+        if !self.is_shared_between_nodes(claim) {
+            return false;
+        }
+        match &assumed.volume {
+            Some(name) => {
+                self.volumes.get(name).is_some_and(|volume| is_accessible_from(volume, node))
+            }
+            None => self.may_provision_on(claim, node),
+        }
+    }
+
+    /// Returns the existing volume that best matches `claim` and is accessible from `node`. Volumes
+    /// whose names are in `taken_volumes` are skipped.
+    fn find_free_volume(
+        &self,
+        claim: &PersistentVolumeClaim,
+        node: &NodeInfo,
+        taken_volumes: &BTreeSet<&str>,
+    ) -> Option<&Arc<PersistentVolume>> {
+        // If the claim has a selected node, a provisioner is already creating its volume.
+        if claim_annotation(claim, SELECTED_NODE).is_some() {
+            return None;
+        }
+
+        let all_volumes = self.volumes.values().map(AsRef::as_ref);
+        let free_volumes = all_volumes.filter(|volume: &&PersistentVolume| {
+            !taken_volumes.contains(volume.metadata.name.as_deref().unwrap_or_default())
+        });
+        let is_accessible = |volume: &PersistentVolume| is_accessible_from(volume, node);
+        let volume = best_match(claim, free_volumes, Place::Reached(&is_accessible))?;
+
+        // A free volume does not contain the data of the claim's data source.
+        if !is_bound_to(volume, claim) && self.must_be_filled_from_data_source(claim) {
+            return None;
+        }
+        self.volumes.get(volume.metadata.name.as_ref()?)
+    }
+
     /// Whether Skiff has to fill the claim's volume, so that no free one serves. The binder has
     /// the same rule.
-    fn needs_data(&self, claim: &PersistentVolumeClaim) -> bool {
+    fn must_be_filled_from_data_source(&self, claim: &PersistentVolumeClaim) -> bool {
         let spec = claim.spec.as_ref();
         spec.is_some_and(|spec| spec.data_source.is_some() && spec.selector.is_none())
-            && self.class(claim).is_some_and(|class| is_built_in(&class.provisioner))
+            && self.storage_class_of(claim).is_some_and(|class| is_built_in(&class.provisioner))
     }
 
     /// Whether the claim's volume will serve all nodes, whichever is selected for it.
-    fn is_shared(&self, claim: &PersistentVolumeClaim) -> bool {
-        self.class(claim).is_some_and(|class| class.provisioner == SHARED_PROVISIONER)
+    fn is_shared_between_nodes(&self, claim: &PersistentVolumeClaim) -> bool {
+        self.storage_class_of(claim).is_some_and(|class| class.provisioner == SHARED_PROVISIONER)
     }
 
-    fn may_provision(&self, claim: &PersistentVolumeClaim, node: &NodeInfo) -> bool {
-        let is_elsewhere = annotation(claim, SELECTED_NODE).is_some_and(|it| it != node.name());
-        if is_elsewhere && !self.is_shared(claim) {
+    fn may_provision_on(&self, claim: &PersistentVolumeClaim, node: &NodeInfo) -> bool {
+        let selected_node = claim_annotation(claim, SELECTED_NODE);
+        let has_other_node = selected_node.is_some_and(|selected| selected != node.name());
+        if has_other_node && !self.is_shared_between_nodes(claim) {
             return false;
         }
-        let Some(class) = self.class(claim) else { return false };
-        if class.provisioner == LOCAL_PROVISIONER && self.without_directory.contains(node.name()) {
+
+        let Some(class) = self.storage_class_of(claim) else { return false };
+        if class.provisioner == LOCAL_PROVISIONER
+            && self.nodes_without_directory.contains(node.name())
+        {
             return false;
         }
-        let terms = class.allowed_topologies.as_deref().unwrap_or_default();
-        let allowed = terms.is_empty()
-            || terms.iter().any(|term| {
-                term.match_label_expressions.iter().flatten().all(|one| {
-                    node.label(&one.key)
-                        .is_some_and(|value| one.values.iter().any(|allowed| allowed == value))
-                })
-            });
-        allowed && class.provisioner != "kubernetes.io/no-provisioner"
+        is_in_allowed_topologies(class, node) && class.provisioner != "kubernetes.io/no-provisioner"
     }
+}
+
+/// Returns `true` if `node` matches one of the terms in the StorageClass's `allowedTopologies`.
+/// A class without terms allows all nodes.
+fn is_in_allowed_topologies(class: &StorageClass, node: &NodeInfo) -> bool {
+    let terms = class.allowed_topologies.as_deref().unwrap_or_default();
+    if terms.is_empty() {
+        return true;
+    }
+    terms.iter().any(|term| {
+        let mut expressions = term.match_label_expressions.iter().flatten();
+        expressions.all(|expression| {
+            let Some(node_value) = node.label(&expression.key) else { return false };
+            expression.values.iter().any(|allowed| allowed == node_value)
+        })
+    })
 }
 
 /// Whether the node is in the zone and region that the volume's labels name. A node with
 /// neither label is in all of them.
-fn is_in_zone(volume: &PersistentVolume, node: &NodeInfo) -> bool {
+fn is_in_volume_zone(volume: &PersistentVolume, node: &NodeInfo) -> bool {
     const ZONE: &str = "topology.kubernetes.io/zone";
     const REGION: &str = "topology.kubernetes.io/region";
     // Each label with its present name.
@@ -442,17 +541,25 @@ fn is_in_zone(volume: &PersistentVolume, node: &NodeInfo) -> bool {
         ("failure-domain.beta.kubernetes.io/zone", ZONE),
         ("failure-domain.beta.kubernetes.io/region", REGION),
     ];
-    let agrees = |(key, present): (&str, &str)| {
-        let places = volume.metadata.labels.as_ref().and_then(|labels| labels.get(key));
-        let own = node.label(key).or(node.label(present));
-        // Upstream ignores a label with an empty part.
-        places.is_none_or(|places| places.split("__").any(|one| one.is_empty() || own == Some(one)))
+
+    let has_no_topology_labels = keys.iter().all(|(key, _)| node.label(key).is_none());
+    if has_no_topology_labels {
+        return true;
+    }
+
+    let node_matches_label = |(key, current_key): (&str, &str)| {
+        let volume_value = volume.metadata.labels.as_ref().and_then(|labels| labels.get(key));
+        let Some(volume_value) = volume_value else { return true };
+        let node_value = node.label(key).or(node.label(current_key));
+        // The volume's label may list several values, separated by `__`. Kubernetes ignores the
+        // whole label if one of these values is empty.
+        volume_value.split("__").any(|value| value.is_empty() || node_value == Some(value))
     };
-    keys.iter().all(|(key, _)| node.label(key).is_none()) || keys.into_iter().all(agrees)
+    keys.into_iter().all(node_matches_label)
 }
 
 /// Whether the volume is accessible from the node.
-fn reaches(volume: &PersistentVolume, node: &NodeInfo) -> bool {
+fn is_accessible_from(volume: &PersistentVolume, node: &NodeInfo) -> bool {
     let affinity = volume.spec.as_ref().and_then(|spec| spec.node_affinity.as_ref());
     let required = affinity.and_then(|affinity| affinity.required.as_ref());
     required.is_none_or(|selector| node.view().matches(selector))

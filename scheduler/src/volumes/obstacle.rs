@@ -11,7 +11,7 @@ use skiff_api::volume::{LOCAL_PROVISIONER, PROVISIONED_BY, class_of_claim, is_bu
 use skiff_api::volume_transfer::blocked;
 use skiff_client::Change;
 
-use super::{Volumes, claims_of, is_bound, is_lost, key_of, reaches, volume_name};
+use super::{Volumes, claim_key, claims_of, is_accessible_from, is_bound, is_lost, volume_name};
 use crate::filter::{Refusal, every_refusal};
 use crate::node_info::NodeInfo;
 use crate::pod_info::PodInfo;
@@ -21,12 +21,12 @@ pub(crate) const START_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time that this work may take before it is reported.
 pub(crate) const PROVISION_TIMEOUT: Duration = Duration::from_secs(60);
 
-pub(crate) struct Obstacle {
+pub(crate) struct ClaimObstacle {
     pub(crate) cause: String,
     pub(crate) fix: String,
 }
 
-impl fmt::Display for Obstacle {
+impl fmt::Display for ClaimObstacle {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} To solve this, {}.", self.cause, self.fix)
     }
@@ -36,76 +36,93 @@ impl fmt::Display for Obstacle {
 #[derive(Debug, Clone, Default)]
 pub(super) struct ClaimEvents {
     /// Whether its provisioner has begun.
-    has_begun: bool,
+    has_provisioning_started: bool,
     /// The revision and the message of the last warning.
-    warning: Option<(u64, String)>,
+    last_warning: Option<(u64, String)>,
 }
 
 impl Volumes {
     /// Notes an Event about a claim. A warning outlasts its Event while the claim is unbound.
     pub(crate) fn record_event(&mut self, change: &Change<Event>) {
         let (Change::Put(event) | Change::Delete(event)) = change else { return };
-        let about = &event.involved_object;
-        let [namespace, name, uid, message] =
-            [&event.metadata.namespace, &about.name, &about.uid, &event.message]
-                .map(|text| text.clone().unwrap_or_default());
-        let claim =
-            self.claims.get(&(namespace.clone(), name)).filter(|one| one.metadata.uid == about.uid);
-        if claim.map_or(matches!(change, Change::Delete(_)), |claim| is_bound(claim)) {
+        let involved_object = &event.involved_object;
+        let namespace = event.metadata.namespace.clone().unwrap_or_default();
+        let name = involved_object.name.clone().unwrap_or_default();
+        let uid = involved_object.uid.clone().unwrap_or_default();
+        let message = event.message.as_deref().unwrap_or_default();
+        let reason = event.reason.as_deref();
+        let is_event_deleted = matches!(change, Change::Delete(_));
+
+        // The summary is no longer needed when the claim is bound. If the claim is not in the cache,
+        // the summary is kept until the Event is deleted.
+        let claim = self.claims.get(&(namespace.clone(), name));
+        let is_summary_obsolete = match claim {
+            Some(claim) if claim.metadata.uid == involved_object.uid => is_bound(claim),
+            _ => is_event_deleted,
+        };
+        if is_summary_obsolete {
             self.events.remove(&(namespace, uid));
             return;
         }
-        let events = self.events.entry((namespace, uid)).or_default();
-        let revision = event.metadata.resource_version.as_deref().and_then(|it| it.parse().ok());
-        let revision: u64 = revision.unwrap_or(0);
-        // The beginning ends earlier troubles. Later such Events only announce another attempt.
-        if !events.has_begun && event.reason.as_deref() == Some("Provisioning") {
-            events.has_begun = true;
-            events.warning = events.warning.take().filter(|(at, _)| *at > revision);
+
+        let summary = self.events.entry((namespace, uid)).or_default();
+        let resource_version = event.metadata.resource_version.as_deref();
+        let revision: u64 = resource_version.and_then(|version| version.parse().ok()).unwrap_or(0);
+
+        // The first `Provisioning` Event shows that earlier problems are solved, so an older warning
+        // is dropped. Later `Provisioning` Events only announce a retry, so they drop no warning.
+        if !summary.has_provisioning_started && reason == Some("Provisioning") {
+            summary.has_provisioning_started = true;
+            let warning = summary.last_warning.take();
+            summary.last_warning =
+                warning.filter(|(warning_revision, _)| *warning_revision > revision);
         }
-        // A missing class is seen directly, and its Event stays when the class has come.
-        // An unknown parameter does not stop the local provisioner.
-        if matches!(change, Change::Put(_))
-            && event.type_.as_deref() == Some("Warning")
-            && event.reason.as_deref() != Some("UnknownParameter")
-            && !message.starts_with("storageclass.")
-        {
+
+        // Two warnings are ignored. An unknown parameter does not stop the local provisioner. A missing
+        // StorageClass is detected in the cache, because its Event remains after the class is created.
+        let is_warning = event.type_.as_deref() == Some("Warning");
+        let is_ignored = reason == Some("UnknownParameter") || message.starts_with("storageclass.");
+        if !is_event_deleted && is_warning && !is_ignored {
+            // Keep the warning with the higher revision, and at most 500 characters of its message.
             let warning = (revision, format!("{message:.500}"));
-            events.warning = events.warning.take().max(Some(warning));
+            summary.last_warning = summary.last_warning.take().max(Some(warning));
         }
     }
 
     /// The first obstacle among the pod's claims. `waited` is the time since its node was chosen.
-    pub(crate) fn obstacle(
+    pub(crate) fn find_obstacle(
         &self,
         pod: &PodInfo,
         nodes: &[NodeInfo],
         waited: Duration,
-    ) -> Option<Obstacle> {
+    ) -> Option<ClaimObstacle> {
         claims_of(pod).find_map(|key| {
             let claim = self.claims.get(&key)?;
             let (cause, fix) = if is_lost(claim) {
                 let fix = "create its PersistentVolume again, or replace the claim";
                 ("has lost its volume".to_owned(), fix.to_owned())
             } else if is_bound(claim) {
-                self.stranded(claim, pod, nodes)?
+                self.diagnose_stranded_volume(claim, pod, nodes)?
             } else {
-                self.unbound(claim, waited)?
+                self.diagnose_unbound_claim(claim, waited)?
             };
-            Some(Obstacle {
-                cause: format!("{BLOCKING_CLAIM}{} {}.", key.1, cause.trim_end_matches('.')),
-                fix,
-            })
+            let (_, name) = &key;
+            let cause = format!("{BLOCKING_CLAIM}{name} {}.", cause.trim_end_matches('.'));
+            Some(ClaimObstacle { cause, fix })
         })
     }
 
-    fn unbound(&self, claim: &PersistentVolumeClaim, waited: Duration) -> Option<(String, String)> {
-        let (namespace, name) = key_of(claim);
-        let describe = format!("kubectl describe pvc {name} -n {namespace}");
-        let events = self.events.get(&events_key(claim)).cloned().unwrap_or_default();
-        if let Some((_, warning)) = events.warning {
+    fn diagnose_unbound_claim(
+        &self,
+        claim: &PersistentVolumeClaim,
+        waited: Duration,
+    ) -> Option<(String, String)> {
+        let (namespace, name) = claim_key(claim);
+        let describe_command = format!("kubectl describe pvc {name} -n {namespace}");
+        let events = self.events.get(&claim_events_key(claim)).cloned().unwrap_or_default();
+        if let Some((_, warning)) = events.last_warning {
             let fix = format!(
-                "remove that cause, or create the claim again with another spec or class ({describe})"
+                "remove that cause, or create the claim again with another spec or class ({describe_command})"
             );
             return Some((format!("gets no volume: {warning}"), fix));
         }
@@ -114,7 +131,7 @@ impl Volumes {
             let missing = (format!("names the missing PersistentVolume {volume}"), fix.to_owned());
             return (!self.volumes.contains_key(volume)).then_some(missing);
         }
-        let Some(class) = self.class(claim) else {
+        let Some(class) = self.storage_class_of(claim) else {
             let cause = match class_of_claim(claim).unwrap_or_default() {
                 "" => "has no StorageClass, and no free volume fits".to_owned(),
                 class => format!("names the missing StorageClass {class}, and no free volume fits"),
@@ -123,48 +140,58 @@ impl Volumes {
             return Some((cause, fix.to_owned()));
         };
         let provisioner = class.provisioner.as_str();
-        let cause = if provisioner == "kubernetes.io/no-provisioner" {
+        if provisioner == "kubernetes.io/no-provisioner" {
             return None;
-        } else if events.has_begun || is_built_in(provisioner) {
-            (waited >= PROVISION_TIMEOUT || !self.waits(claim)).then_some("still waits for")?
-        } else {
-            (waited >= START_TIMEOUT || !self.waits(claim)).then_some("has no answer from")?
-        };
-        let fix = format!("wait for it, or check that it is installed and runs ({describe})");
+        }
+
+        // A claim that waits for its first pod is reported only after the provisioner has had some
+        // time to work. Any other claim is reported at once.
+        let is_provisioner_running = events.has_provisioning_started || is_built_in(provisioner);
+        let timeout = if is_provisioner_running { PROVISION_TIMEOUT } else { START_TIMEOUT };
+        if waited < timeout && self.waits_for_first_consumer(claim) {
+            return None;
+        }
+
+        let cause = if is_provisioner_running { "still waits for" } else { "has no answer from" };
+        let fix =
+            format!("wait for it, or check that it is installed and runs ({describe_command})");
         Some((format!("{cause} the provisioner {provisioner}"), fix))
     }
 
     /// A local volume on a node that is cordoned, not ready or gone.
-    fn stranded(
+    fn diagnose_stranded_volume(
         &self,
         claim: &PersistentVolumeClaim,
         pod: &PodInfo,
         nodes: &[NodeInfo],
     ) -> Option<(String, String)> {
         // A transfer has its own message.
-        let volume = self.local_volume(claim).filter(|volume| blocked(volume).is_none())?;
-        let (namespace, name) = key_of(claim);
-        let restore = format!("`skiff restore BACKUP --volume {namespace}/{name} --node NODE`");
-        let Some(home) = nodes.iter().find(|node| reaches(volume, node)) else {
-            let fix = format!("let that node join again, or run {restore}");
+        let volume = self.local_volume_of(claim).filter(|volume| blocked(volume).is_none())?;
+        let (namespace, name) = claim_key(claim);
+        let restore_command =
+            format!("`skiff restore BACKUP --volume {namespace}/{name} --node NODE`");
+        let Some(volume_node) = nodes.iter().find(|node| is_accessible_from(volume, node)) else {
+            let fix = format!("let that node join again, or run {restore_command}");
             return Some(("has its data on a node that has left the cluster".to_owned(), fix));
         };
-        let name = home.name();
-        let refusals = every_refusal(pod, home);
-        let target = nodes.iter().find(|node| {
-            !self.without_directory.contains(node.name()) && every_refusal(pod, node).is_empty()
+        let name = volume_node.name();
+        let refusals = every_refusal(pod, volume_node);
+
+        // Suggest a node that could store the volume and run the pod.
+        let target_node = nodes.iter().find(|node| {
+            let has_directory = !self.nodes_without_directory.contains(node.name());
+            has_directory && every_refusal(pod, node).is_empty()
         });
-        let command = move_command(claim, target.map_or("NODE", NodeInfo::name));
-        let is_down = home.properties.taints.iter().any(|taint| {
-            matches!(
-                taint.key.strip_prefix("node.kubernetes.io/"),
-                Some("not-ready" | "unreachable")
-            )
+        let command = move_command(claim, target_node.map_or("NODE", NodeInfo::name));
+
+        let is_down = volume_node.properties.taints.iter().any(|taint| {
+            let condition = taint.key.strip_prefix("node.kubernetes.io/");
+            matches!(condition, Some("not-ready" | "unreachable"))
         });
         let (state, fix) = match refusals.first()? {
             _ if is_down => {
                 let start = format!("start {name}; then the volume can be moved ({command})");
-                ("not ready", format!("{start}. If {name} is lost, run {restore}"))
+                ("not ready", format!("{start}. If {name} is lost, run {restore_command}"))
             }
             Refusal::Cordoned => {
                 ("cordoned", format!("move the volume ({command}), or run kubectl uncordon {name}"))
@@ -175,26 +202,28 @@ impl Volumes {
     }
 
     /// The commands that bring the pod's local volumes to the node.
-    pub(crate) fn moves(&self, pod: &PodInfo, node: &NodeInfo) -> Vec<String> {
+    pub(crate) fn volume_move_commands(&self, pod: &PodInfo, node: &NodeInfo) -> Vec<String> {
         let claims = claims_of(pod).filter_map(|key| self.claims.get(&key));
-        let away =
-            claims.filter(|claim| self.local_volume(claim).is_some_and(|it| !reaches(it, node)));
-        away.map(|claim| move_command(claim, node.name())).collect()
+        let claims_to_move = claims.filter(|claim| {
+            self.local_volume_of(claim).is_some_and(|volume| !is_accessible_from(volume, node))
+        });
+        claims_to_move.map(|claim| move_command(claim, node.name())).collect()
     }
 
-    fn local_volume(&self, claim: &PersistentVolumeClaim) -> Option<&PersistentVolume> {
+    fn local_volume_of(&self, claim: &PersistentVolumeClaim) -> Option<&PersistentVolume> {
         let volume: &PersistentVolume = self.volumes.get(volume_name(claim)?)?;
-        (volume.metadata.annotations.as_ref()?.get(PROVISIONED_BY)? == LOCAL_PROVISIONER)
-            .then_some(volume)
+        let provisioner = volume.metadata.annotations.as_ref()?.get(PROVISIONED_BY)?;
+        (provisioner == LOCAL_PROVISIONER).then_some(volume)
     }
 }
 
 /// A claim's namespace and uid.
-pub(super) fn events_key(claim: &PersistentVolumeClaim) -> (String, String) {
-    (key_of(claim).0, claim.metadata.uid.clone().unwrap_or_default())
+pub(super) fn claim_events_key(claim: &PersistentVolumeClaim) -> (String, String) {
+    let (namespace, _) = claim_key(claim);
+    (namespace, claim.metadata.uid.clone().unwrap_or_default())
 }
 
 fn move_command(claim: &PersistentVolumeClaim, node: &str) -> String {
-    let (namespace, name) = key_of(claim);
+    let (namespace, name) = claim_key(claim);
     format!("skiffctl volume move {name} --to {node} -n {namespace}")
 }
