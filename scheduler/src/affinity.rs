@@ -1,6 +1,7 @@
-//! Terms of inter-pod affinity and anti-affinity, compiled once per pod.
+//! Inter-pod affinity and anti-affinity: rules that place a pod near other pods, or away from them.
 //!
-//! `assessment.rs` counts the pods that they select by topology domain.
+//! This module compiles the terms (the single rules) once for each pod. `assessment.rs` then counts
+//! the pods that each term selects in each topology domain, such as a zone.
 
 use std::collections::BTreeMap;
 
@@ -8,19 +9,21 @@ use k8s_openapi::api::core::v1::{PodAffinityTerm, PodSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1 as meta;
 use skiff_api::selector::LabelSelector;
 
-/// All terms of a pod.
+/// All inter-pod affinity and anti-affinity terms of one pod, with compiled selectors.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Terms {
-    /// Required affinity. A pod must match all terms at once.
+    /// The required affinity terms. Another pod satisfies them only if it matches all terms at
+    /// once.
     pub near: Vec<Term>,
-    /// Required anti-affinity.
+    /// The required anti-affinity terms, which select the pods that this pod must not run near.
     pub apart: Vec<Term>,
-    /// Preferred affinity with its weights, negative for anti-affinity.
+    /// The preferred terms, each with its weight. Anti-affinity terms have a negative weight.
     pub preferred: Vec<(Term, i64)>,
 }
 
 impl Terms {
-    /// Compiles the terms of a pod in `namespace`; `None` if it has none.
+    /// Compiles the terms in the `spec` of a pod that belongs to `namespace`. Returns `None` if the
+    /// pod has neither `podAffinity` nor `podAntiAffinity`.
     pub(crate) fn from_pod_spec(spec: &PodSpec, namespace: &str) -> Option<Self> {
         let affinity = spec.affinity.as_ref()?;
         if affinity.pod_affinity.is_none() && affinity.pod_anti_affinity.is_none() {
@@ -56,16 +59,20 @@ impl Terms {
     }
 }
 
-/// A term with compiled selectors.
+/// One affinity or anti-affinity term (a `PodAffinityTerm`), with compiled label selectors.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Term {
-    /// Label of nodes whose values are the domains.
+    /// The node label that defines the topology domains. Nodes with the same value of this label
+    /// are in the same domain.
     pub topology_key: String,
-    /// Namespace of the pod that has the term.
+    /// The namespace of the pod whose spec contains this term.
     own_namespace: String,
+    /// The namespaces that the term lists by name.
     namespaces: Vec<String>,
-    /// Outer `None`: not set; inner `None`: invalid.
+    /// The selector for further namespaces. `None` means that the term has no namespace selector,
+    /// and `Some(None)` means that the selector is invalid.
     namespace_selector: Option<Option<LabelSelector>>,
+    /// The selector for the labels of pods. If it is `None`, the term selects no pod.
     pod_selector: Option<LabelSelector>,
 }
 
@@ -82,9 +89,10 @@ impl Term {
         }
     }
 
-    /// Whether the term selects a pod with this namespace and these labels. Without
-    /// namespaces and namespace selector it applies to its own namespace; with an empty
-    /// namespace selector, to all.
+    /// Returns `true` if the term selects a pod that has this `namespace` and these `labels`.
+    ///
+    /// `namespace_labels` looks up the labels of that namespace. It is called only if the term's
+    /// namespace selector needs the labels.
     pub(crate) fn selects_pod<'a>(
         &self,
         namespace: &String,
@@ -120,8 +128,8 @@ impl Term {
     }
 }
 
-/// Compiles a selector. `None`, which matches nothing, if there is none or it
-/// is invalid (the API server refuses invalid ones).
+/// Compiles a label selector. Returns `None` if the selector is missing or invalid, and callers
+/// then match nothing. Invalid selectors are not expected, because the API server rejects them.
 pub(crate) fn compile_selector(selector: Option<&meta::LabelSelector>) -> Option<LabelSelector> {
     LabelSelector::from_object(selector?).ok()
 }
@@ -136,7 +144,8 @@ mod tests {
     use crate::place::place;
     use crate::testing::{cluster, from_json, pod, pod_with_labels};
 
-    /// A spec with a required term of this kind, for the pods of `app` on the same node.
+    /// Returns a pod spec with one required term, which selects the pods of `app` on the same node.
+    /// `kind` is `podAffinity` or `podAntiAffinity`.
     fn spec_with_required_term(kind: &str, app: &str) -> Value {
         json!({"affinity": {kind: {"requiredDuringSchedulingIgnoredDuringExecution": [
             {"labelSelector": {"matchLabels": {"app": app}}, "topologyKey": "kubernetes.io/hostname"}]}}})

@@ -1,13 +1,17 @@
-//! Verdict on every node for pods that ask alike, brought up to date node by node.
+//! Caches how well each node suits a pod, so that similar pods (such as replicas) reuse the work.
 //!
-//! The part that depends on a node and its pods alone is kept: the number of pods that a
-//! selector matches, and, once a search reaches the node, its refusals and points. After a
-//! decision only the chosen node has changed, so the next replica costs the check
-//! of one node, and some arithmetic over the others. Rules about other pods
-//! compare sums over topology domains, which [`Counts`] keeps.
+//! An [`Assessment`] stores the results that depend only on one node and its pods. It always stores
+//! the number of pods on the node that each selector matches. When a search reaches the node, it
+//! also stores the node's refusals and points. After a decision, only the chosen node has changed.
+//! For the next replica, the scheduler therefore checks one node again, and does only some
+//! arithmetic for the other nodes.
 //!
-//! Room that is kept for nominees counts as taken, except by pods of higher
-//! priority. Their affinity does not count: a nominee may still go elsewhere.
+//! Inter-pod rules (pod affinity and topology spread constraints) compare the numbers of pods in
+//! whole topology domains. [`DomainCounts`] keeps these sums up to date.
+//!
+//! A nominee is a pod that waits for room on a node after a preemption. The nominee's room counts
+//! as used, except for pods with a higher priority. A nominee does not satisfy the affinity of
+//! another pod, because the nominee may still be placed on another node.
 
 use std::sync::{Arc, OnceLock};
 
@@ -19,29 +23,32 @@ use crate::score::{LocalScores, RawScores, preferred_node_affinity};
 use crate::spread::{SpreadConstraint, SpreadPeers, crowding_costs, pod_count_as_i32};
 use crate::topology::{DomainCounts, Topology};
 
-/// A rule about other pods.
+/// A scheduling rule whose result depends on where other pods run.
 #[derive(Debug)]
 enum InterPodRule {
-    /// A constraint with `DoNotSchedule`. `bound` counts without nominees, which
-    /// must not raise the lowest number.
+    /// A topology spread constraint with `DoNotSchedule`. `without_nominees` counts the matching
+    /// pods a second time, because nominees must not raise the lowest number of pods in a domain.
     HardSpread { constraint: SpreadConstraint, without_nominees: DomainCounts },
-    /// Required affinity: pods that match all terms at once.
+    /// The pod's required affinity. The rule counts the other pods that match all required terms at
+    /// once.
     Affinity,
-    /// Required anti-affinity.
+    /// One term of the pod's required anti-affinity.
     AntiAffinity(Term),
-    /// Pods whose own required anti-affinity over this topology key selects the
-    /// pod.
+    /// The required anti-affinity of existing pods, for one topology key. The rule counts the
+    /// existing pods that must not run near the new pod.
     ExistingAntiAffinity(String),
-    /// A constraint with `ScheduleAnyway`, or a default one.
+    /// A topology spread constraint with `ScheduleAnyway`, or one of the default constraints.
     SoftSpread(SpreadConstraint),
-    /// Preferred affinity with its weight, negative for anti-affinity.
+    /// One preferred affinity term of the pod, with its weight. An anti-affinity term has a
+    /// negative weight.
     Preferred(Term, i64),
-    /// The weights with which other pods attract or repel the pod over this topology key.
+    /// The affinity of existing pods that attracts or repels the new pod, for one topology key. The
+    /// rule adds up the weights of the terms that select the new pod.
     ExistingPreferred(String),
 }
 
 impl InterPodRule {
-    /// Whether it refuses nodes, instead of giving points.
+    /// Returns `true` if the rule can refuse a node, and `false` if the rule only gives points.
     fn is_required(&self) -> bool {
         !matches!(self, Self::SoftSpread(_) | Self::Preferred(..) | Self::ExistingPreferred(_))
     }
@@ -50,12 +57,13 @@ impl InterPodRule {
         matches!(self, Self::SoftSpread(constraint) if constraint.is_default())
     }
 
-    /// Whether nominees count like pods that are there.
+    /// Returns `true` if the rule counts a node's nominees as if they already ran on the node.
     fn counts_nominees(&self) -> bool {
         self.is_required() && !matches!(self, Self::Affinity)
     }
 
-    /// The number of pods on `node` that it counts.
+    /// Returns the number of pods on `node` that this rule counts when `pod` is scheduled. For
+    /// `ExistingPreferred`, the result is a sum of weights.
     fn count_on_node(&self, pod: &PodInfo, node: &NodeInfo, cluster: &Cluster) -> i32 {
         let count_pods_where = |is_counted: &dyn Fn(&PodInfo) -> bool| {
             pod_count_as_i32(node.pods.iter().filter(|other| is_counted(other)).count())
@@ -86,16 +94,20 @@ impl InterPodRule {
     }
 }
 
-/// Whether all required affinity terms of `pod` select `other`.
+/// Returns `true` if all required affinity terms of `pod` select the pod `other`.
 fn required_affinity_selects(pod: &PodInfo, other: &PodInfo, cluster: &Cluster) -> bool {
     let Some(terms) = &pod.terms else { return true };
     terms.near.iter().all(|term| cluster.term_selects_pod(term, other))
 }
 
-/// Verdict on one node, without the rules about other pods.
+/// The result of checking and scoring one node for a pod. It does not include the inter-pod rules,
+/// because those also depend on other nodes.
 #[derive(Debug)]
 pub(crate) struct NodeVerdict {
+    /// The reasons why the pod cannot run on the node. The list is empty if the node passes the
+    /// filters.
     pub(crate) refusals: Vec<Refusal>,
+    /// The node's scores. They are calculated only if there are no refusals.
     pub(crate) points: LocalScores,
 }
 
@@ -112,26 +124,35 @@ impl NodeVerdict {
     }
 }
 
-/// Verdict on every node for pods that ask like `pod`.
+/// The cached results of checking and scoring all nodes for one pod. Other pods with the same
+/// requirements can reuse these results.
 #[derive(Debug)]
 pub(crate) struct Assessment {
+    /// The pod for which the assessment was created.
     pod: Arc<PodInfo>,
-    /// Versions of the cluster: of the last change seen, and of its structure.
+    /// The cluster's version when the assessment was last brought up to date.
     seen_version: u64,
+    /// The cluster's structure version when the assessment was created. A change of the structure,
+    /// such as a new node, makes the whole assessment invalid.
     structure_version: u64,
     image_shares: ImageShares,
+    /// The pods that the default topology spread constraints count.
     default_peers: SpreadPeers,
+    /// The verdict for each node, by the node's index. A verdict is calculated when it is first
+    /// needed.
     verdicts: Vec<OnceLock<NodeVerdict>>,
-    /// Requirements, then preferences.
+    /// The inter-pod rules, each with its pod counts. The required rules come before the preferred
+    /// rules.
     rules: Vec<(InterPodRule, DomainCounts)>,
-    /// Number of requirements among the rules.
+    /// The number of required rules at the start of `rules`.
     required_rule_count: usize,
-    /// Whether the pod may be the first of its affinity group.
+    /// Whether the pod's required affinity selects the pod itself. Such a pod may be placed even if
+    /// no other matching pod exists yet.
     matches_itself: bool,
 }
 
 impl Assessment {
-    /// Assesses all nodes.
+    /// Creates an assessment for `pod`, and counts the pods on all nodes for the inter-pod rules.
     pub(crate) fn new(pod: Arc<PodInfo>, cluster: &Cluster) -> Self {
         let default_peers = SpreadPeers::for_default_constraints(&pod, cluster);
         let rules = inter_pod_rules_for(&pod, &default_peers, cluster);
@@ -157,8 +178,7 @@ impl Assessment {
         assessment
     }
 
-    /// Whether it holds for `pod` too. Labels matter only to rules that select
-    /// pods.
+    /// Returns `true` if this assessment can be reused for `pod`.
     pub(crate) fn is_reusable_for(&self, pod: &PodInfo, cluster: &Cluster) -> bool {
         // The pod's labels matter only to rules that select pods. The default constraints are
         // covered by the comparison of their peers below.
@@ -170,7 +190,7 @@ impl Assessment {
             && self.default_peers == SpreadPeers::for_default_constraints(pod, cluster)
     }
 
-    /// Assesses the nodes that have changed.
+    /// Brings the assessment up to date by looking again at the nodes that have changed.
     pub(crate) fn reassess_changed_nodes(&mut self, cluster: &Cluster) {
         if self.seen_version == cluster.version() {
             return;
@@ -214,14 +234,16 @@ impl Assessment {
         }
     }
 
-    /// The refusals and points of a node that it alone decides.
+    /// Returns the refusals and points of the node at `index` that do not depend on other nodes.
+    /// They are calculated on the first call, and then cached.
     pub(crate) fn node_verdict(&self, index: usize, cluster: &Cluster) -> &NodeVerdict {
         let calculate_verdict =
             || NodeVerdict::for_node(&self.pod, &self.image_shares, &cluster.nodes()[index]);
         self.verdicts[index].get_or_init(calculate_verdict)
     }
 
-    /// Whether the pod itself prefers some nodes to others.
+    /// Returns `true` if the pod's own spec prefers some nodes to others. Default constraints and
+    /// the affinity of existing pods do not count.
     pub(crate) fn has_preferences(&self) -> bool {
         let is_from_pod_spec = |rule: &InterPodRule| {
             !rule.is_default_spread() && !matches!(rule, InterPodRule::ExistingPreferred(_))
@@ -232,8 +254,8 @@ impl Assessment {
             || !preferred_node_affinity(&self.pod).is_empty()
     }
 
-    /// The lowest number of pods in a domain, for each hard constraint: upstream's global
-    /// minimum. It is the same for all nodes.
+    /// Returns the lowest number of matching pods in any topology domain, for each hard spread
+    /// constraint. Kubernetes calls this number the global minimum. It is the same for all nodes.
     pub(crate) fn global_minimums(&self) -> Vec<i64> {
         let mut minimums = Vec::new();
         for (rule, _) in &self.rules {
@@ -246,9 +268,8 @@ impl Assessment {
         minimums
     }
 
-    /// Checks a node against the rules about other pods. Takes the [`minimums`].
-    ///
-    /// [`minimums`]: Self::minimums
+    /// Checks the node at `index` against the required inter-pod rules, and returns the first
+    /// refusal. `minimums` must be the result of [`Self::global_minimums`].
     pub(crate) fn check_inter_pod_rules(
         &self,
         index: usize,
@@ -288,15 +309,17 @@ impl Assessment {
         Ok(())
     }
 
-    /// Whether the pod matches its own affinity and no other pod does: the first
-    /// pod of a group may run on any node with the topology labels.
+    /// Returns `true` if the pod's required affinity selects the pod itself, but no existing pod.
+    /// Such a pod is the first of a group that wants to run together, so it may run on any node
+    /// that has the topology labels.
     fn is_first_of_affinity_group(&self) -> bool {
         let mut affinities =
             self.rules.iter().filter(|(rule, _)| matches!(rule, InterPodRule::Affinity));
         self.matches_itself && affinities.all(|(_, counts)| counts.total() == 0)
     }
 
-    /// The values by which the nodes that fit are scored.
+    /// Returns the values from which the scores are calculated, for each node whose index is in
+    /// `fitting_nodes`.
     pub(crate) fn raw_scores(&self, fitting_nodes: &[usize], cluster: &Cluster) -> Vec<RawScores> {
         let mut soft_constraints = Vec::new();
         let mut weighted_counts = Vec::new();
@@ -325,8 +348,10 @@ impl Assessment {
         scores.collect()
     }
 
-    /// Checks a simulated `node` in the place of the one at `index`: without the
-    /// victims of a preemption. All other nodes stay as they are.
+    /// Checks whether the pod would fit if `node` replaced the real node at `index`. Preemption
+    /// uses this to try a node without its victims. All other nodes remain unchanged.
+    ///
+    /// The simulation changes the pod counts, so call [`Self::undo_simulation`] afterwards.
     pub(crate) fn check_simulated_node(
         &mut self,
         index: usize,
@@ -357,7 +382,7 @@ impl Assessment {
         self.check_inter_pod_rules(index, &minimums).map_err(|refusal| vec![refusal])
     }
 
-    /// Undoes [`Self::dry_run`] for a node.
+    /// Restores the real pod counts of the node at `index` after [`Self::check_simulated_node`].
     pub(crate) fn undo_simulation(&mut self, index: usize, cluster: &Cluster) {
         if !self.rules.is_empty() {
             self.reassess_node(index, cluster);
@@ -365,8 +390,8 @@ impl Assessment {
     }
 }
 
-/// The rules for a pod, with empty counts. Requirements come first, in upstream's
-/// order.
+/// Returns the inter-pod rules that apply to `pod`, each with empty counts. The required rules come
+/// first, in the order in which Kubernetes checks them.
 fn inter_pod_rules_for(
     pod: &PodInfo,
     default_peers: &SpreadPeers,
@@ -429,7 +454,8 @@ mod tests {
     use crate::place::Placer;
     use crate::testing::{node, pod_with_labels, zone_patch};
 
-    /// Specs with every kind of rule.
+    /// Returns one of several pod specs, selected by the number `kind`. Together, the specs use
+    /// every kind of rule.
     fn spec_of_kind(kind: usize) -> Value {
         let term = json!({"labelSelector": {"matchLabels": {"app": "b"}}, "topologyKey": "kubernetes.io/hostname"});
         let required = json!({"requiredDuringSchedulingIgnoredDuringExecution": [term]});
@@ -455,8 +481,8 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(64))]
 
-        /// A placer that only looks at changed nodes decides like one that sees the
-        /// cluster for the first time.
+        /// A placer that reuses its assessments looks only at changed nodes. It must still make the
+        /// same decisions as a new placer that looks at all nodes.
         #[test]
         fn a_kept_assessment_is_like_a_new_one(
             steps in prop::collection::vec((0..8usize, 0..7usize, 0..4usize, 0..2i32), 1..60),

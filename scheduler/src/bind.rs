@@ -1,13 +1,17 @@
-//! Writes decisions to the API: bindings, conditions and evictions.
+//! Writes the scheduler's decisions to the API: bindings, pod conditions and evictions.
 //!
-//! A write that times out may have taken effect. Bindings and evictions are therefore
-//! repeated for a while: another decision in their place could overcommit a node or evict
-//! a second victim.
+//! A decision exists only in the scheduler's memory until [`Binder`] writes it. The most important
+//! write is the *binding*, which sets a pod's `spec.nodeName`. The agent of that node then starts
+//! the pod.
 //!
-//! An Event costs the API server as much as the binding that it reports. So Events are
-//! written one at a time: in a burst the pods get their nodes first.
+//! A write that times out may still have taken effect. If the scheduler made a new decision in this
+//! case, it could overcommit a node or evict a second victim. So a binding or an eviction with an
+//! unknown outcome is repeated for a while.
 //!
-//! Unlike upstream, a rejected binding shows only in an Event, not in the condition
+//! An Event costs the API server as much as the binding that the Event reports. Events are
+//! therefore written one at a time, so that the bindings come first when many pods arrive at once.
+//!
+//! Unlike in Kubernetes, a rejected binding is reported only in an Event, and not in the condition
 //! `PodScheduled`.
 
 use std::time::Duration;
@@ -27,24 +31,30 @@ use crate::pod_info::{DISRUPTION_TARGET, PREEMPTED, PodInfo};
 use crate::queue::ReportKind;
 use crate::volumes::Choice;
 
-/// Condition that shows whether a pod has a node.
+/// The type of the pod condition that shows whether the pod has a node.
 const POD_SCHEDULED: &str = "PodScheduled";
 
-/// First pause before a write with an unknown outcome is repeated. It doubles each time.
+/// The delay before the first retry of a request whose outcome is unknown. The delay doubles with
+/// each retry.
 const FIRST_RETRY_DELAY: Duration = Duration::from_millis(10);
-/// Number of such repetitions, 20 seconds together. By then the watch has shown the outcome.
+/// The maximum number of retries of a request whose outcome is unknown. The retries take 20 seconds
+/// in total. By then, the watch has shown the outcome.
 const MAX_RETRIES: u32 = 11;
 
-/// Report that no node fits a pod.
+/// The changes to a pod's status that tell users why no node fits the pod.
 pub(crate) struct RefusalReport {
+    /// The explanation for the condition `PodScheduled` and for the Event.
     pub(crate) message: String,
-    /// `None` if this message was reported before.
+    /// Whether this is the pod's first report or a later report. The value is `None` if the same
+    /// message was already reported, so that the message need not be written again.
     pub(crate) kind: Option<ReportKind>,
+    /// The change to the pod's `status.nominatedNodeName`.
     pub(crate) nomination: NominationChange,
 }
 
 impl RefusalReport {
-    /// Adds what an `earlier` report, which will not be written, would have changed.
+    /// Merges an `earlier` report that was never written into this newer report, so that one write
+    /// has the effect of both reports.
     pub(crate) fn merge_earlier(&mut self, earlier: Self) {
         // The earlier report may be the only one with a new message. If it was the pod's first
         // report, the merged report must set the condition's transition time in its place.
@@ -58,16 +68,18 @@ impl RefusalReport {
     }
 }
 
-/// Change of `status.nominatedNodeName`.
+/// A change to a pod's `status.nominatedNodeName`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum NominationChange {
+    /// Leaves the pod's nominated node as it is.
     Keep,
-    /// Room is being made on this node.
+    /// Nominates the pod for this node, where a preemption is making room for the pod.
     Set(String),
+    /// Removes the nominated node, because no room is reserved for the pod any more.
     Clear,
 }
 
-/// Writes decisions. Cheap to clone.
+/// Writes the scheduler's decisions to the API. A `Binder` is cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Binder {
     client: Client,
@@ -79,8 +91,10 @@ impl Binder {
         Self { client, recorder }
     }
 
-    /// Binds `pod` to `node`. The API server refuses pods that are already
-    /// bound or deleted, so a decision from outdated state does no harm.
+    /// Binds `pod` to `node`, and records the Event `Scheduled`.
+    ///
+    /// The API server rejects the binding if the pod is already bound or deleted. So a decision
+    /// that is based on a stale cache does no harm.
     pub(crate) async fn bind(&self, pod: &PodInfo, node: &str) -> Result<(), kube::Error> {
         let binding = json!({
             "apiVersion": "v1", "kind": "Binding",
@@ -97,8 +111,8 @@ impl Binder {
         Ok(())
     }
 
-    /// Whether a binding failed because the pod is gone or has a node. A webhook may refuse
-    /// with the same codes, so the pod itself has to confirm it.
+    /// Returns `true` if a binding failed with `error` because the pod already has a node, is
+    /// terminating or was deleted.
     pub(crate) async fn is_bound_or_gone(&self, pod: &PodInfo, error: &kube::Error) -> bool {
         if !is_not_found_or_conflict(error) {
             return false;
@@ -115,9 +129,10 @@ impl Binder {
         was_replaced || observed.node.is_some() || observed.terminating
     }
 
-    /// Writes the volumes or nodes chosen for the pod's claims. If a claim or
-    /// volume has changed meanwhile, the write fails and the pod is scheduled
-    /// again.
+    /// Writes the volume or node that the scheduler has chosen for each of a pod's claims.
+    ///
+    /// A write fails if the claim or volume has changed since the decision. The pod is then
+    /// scheduled again.
     pub(crate) async fn bind_volumes(&self, choices: &[Choice]) -> Result<(), kube::Error> {
         for choice in choices {
             match choice {
@@ -168,7 +183,8 @@ impl Binder {
         Ok(())
     }
 
-    /// Reports on the pod and in an event why it has no node. Returns false if that failed.
+    /// Reports why `pod` has no node, both in the pod's status and in an Event. Returns `false` if
+    /// the status could not be written.
     pub(crate) async fn write_refusal(&self, pod: &PodInfo, report: RefusalReport) -> bool {
         let patch = refusal_status_patch(pod, &report, jiff::Timestamp::now());
         let succeeded = self.patch_pod_status(pod, patch).await;
@@ -180,10 +196,13 @@ impl Binder {
         succeeded
     }
 
+    /// Records the warning Event `FailedScheduling` for `pod`.
     pub(crate) fn record_failed_scheduling(&self, pod: &PodInfo, message: String) {
         self.record_event(Severity::Warning, "FailedScheduling", "Scheduling", pod, None, message);
     }
 
+    /// Queues an Event about `pod`, which is written in the background. `related` is a second pod
+    /// that is involved, such as the pod that preempts `pod`.
     fn record_event(
         &self,
         severity: Severity,
@@ -204,6 +223,7 @@ impl Binder {
         });
     }
 
+    /// Patches the status of `pod`. Returns `false` if the write failed and must be repeated.
     async fn patch_pod_status(&self, pod: &PodInfo, patch: serde_json::Value) -> bool {
         let api: Api<Pod> = Api::namespaced(self.client.clone(), &pod.namespace);
         let patch = Patch::Strategic(patch);
@@ -218,8 +238,7 @@ impl Binder {
         }
     }
 
-    /// Deletes `victim` to make room for `pod` on `node`. Its condition comes
-    /// first, so that controllers know that the pod did not fail by itself.
+    /// Deletes the pod `victim`, to make room for `pod` on `node`.
     pub(crate) async fn evict(
         &self,
         victim: &PodInfo,
@@ -260,7 +279,8 @@ impl Binder {
     }
 }
 
-/// Repeats an idempotent write while its outcome is unknown.
+/// Sends a request, and repeats it for as long as it is unknown whether the request took effect.
+/// The request must be idempotent. After [`MAX_RETRIES`] retries, the last result is returned.
 async fn retry_while_outcome_unknown<T, F: Future<Output = Result<T, kube::Error>>>(
     send_request: impl Fn() -> F,
 ) -> Result<T, kube::Error> {
@@ -301,14 +321,14 @@ fn pod_reference(pod: &PodInfo) -> ObjectReference {
     }
 }
 
-/// Whether the pod's condition `PodScheduled` is false.
+/// Returns `true` if the pod's condition `PodScheduled` has the status `False`.
 pub(crate) fn is_reported_unschedulable(pod: &Pod) -> bool {
     skiff_api::pod::condition(pod, POD_SCHEDULED)
         .is_some_and(|condition| condition.status == "False")
 }
 
-/// Status patch with the reason why a pod has no node, and with its nomination.
-/// Only the first report sets the transition time.
+/// Builds the patch that writes `report` into the pod's status. The patch contains the reason why
+/// the pod has no node, and the change to the pod's nominated node.
 fn refusal_status_patch(
     pod: &PodInfo,
     report: &RefusalReport,

@@ -1,7 +1,7 @@
-//! PodDisruptionBudgets, as far as preemption reads them.
+//! Tracks PodDisruptionBudgets, so that preemption can avoid evicting the pods that they protect.
 //!
-//! Budgets are respected where possible: a node on which fewer of them are
-//! violated is preferred, and protected pods are spared first.
+//! Preemption respects budgets where possible, but may violate them. It prefers the node on which
+//! the fewest evictions violate a budget. On each node, it spares the protected pods first.
 
 use std::collections::{HashMap, HashSet};
 
@@ -12,22 +12,25 @@ use skiff_client::Key;
 use crate::affinity::compile_selector;
 use crate::pod_info::PodInfo;
 
-/// All budgets of the cluster.
+/// All PodDisruptionBudgets of the cluster, by namespace and name.
 #[derive(Debug, Clone, Default)]
 pub struct Budgets(HashMap<Key, BudgetInfo>);
 
+/// The parts of one PodDisruptionBudget that preemption needs.
 #[derive(Debug, Clone)]
 struct BudgetInfo {
     namespace: String,
-    /// `None` matches nothing, as does an empty selector here.
+    /// The selector for the pods that the budget protects. It is `None`, which matches no pod, if
+    /// the budget's selector is missing, invalid or empty.
     selector: Option<LabelSelector>,
-    /// Disruptions that are allowed now.
+    /// The number of pods that may still be evicted (`status.disruptionsAllowed`).
     disruptions_allowed: i64,
-    /// Names of pods whose eviction is counted already.
+    /// The names of the pods whose eviction is already subtracted from `disruptions_allowed`.
     disrupted_pods: HashSet<String>,
 }
 
 impl BudgetInfo {
+    /// Returns `true` if evicting `pod` would use one of the disruptions that this budget allows.
     fn counts_eviction_of(&self, pod: &PodInfo) -> bool {
         let selects = |selector: &LabelSelector| selector.matches_labels(Some(&pod.labels));
         self.namespace == pod.namespace
@@ -60,7 +63,8 @@ impl Budgets {
         self.0.clear();
     }
 
-    /// Counts the eviction of `pod`, until the budget's next status does.
+    /// Subtracts the eviction of `pod` from the budgets that protect the pod. This keeps the
+    /// budgets correct until their next status update includes the eviction.
     pub fn use_for(&mut self, pod: &PodInfo) {
         for budget in self.0.values_mut().filter(|budget| budget.counts_eviction_of(pod)) {
             budget.disruptions_allowed -= 1;
@@ -68,8 +72,8 @@ impl Budgets {
         }
     }
 
-    /// For each of `pods`, whether its eviction after that of all earlier ones
-    /// violates a budget.
+    /// Simulates evicting `pods` one after another. Returns for each pod whether its eviction would
+    /// violate a budget.
     pub fn violated_by<'a>(&self, pods: impl Iterator<Item = &'a PodInfo>) -> Vec<bool> {
         // Each budget is paired with the number of disruptions that it still allows.
         let mut budgets: Vec<(&BudgetInfo, i64)> =

@@ -1,13 +1,15 @@
-//! Kinds of changes in the cluster, and the refusals that each may resolve.
+//! Decides which kinds of changes in the cluster can make an unschedulable pod schedulable.
 //!
-//! An unschedulable pod is tried again only after a change that could help: the
-//! deletion of another pod frees resources, but never adds a label to a node.
+//! The scheduler retries an unschedulable pod only after a change that could help the pod. For
+//! example, the deletion of another pod frees resources, but it never adds a missing label to a
+//! node.
 
 use std::ops::BitOr;
 
 use crate::filter::{NO_CAPACITY, Refusal, TOO_MANY_VOLUMES};
 use crate::place::Unschedulable;
 
+/// A set of kinds of changes in the cluster. Each bit stands for one kind.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct Changes(u8);
 
@@ -16,22 +18,23 @@ impl Changes {
     pub(crate) const NONE: Self = Self(0);
     /// A pod was assigned to a node, or its labels changed.
     pub(crate) const POD_PLACED: Self = Self(1);
-    /// A pod was deleted, is terminating, requests less, or its labels changed.
+    /// A pod was deleted, began to terminate, reduced its resource requests, or changed its labels.
     pub(crate) const POD_GONE: Self = Self(2);
-    /// A node was added or removed, or a property changed that placement
-    /// depends on.
+    /// A node was added or removed, or a node changed in a way that affects which pods fit on it.
     pub(crate) const NODE: Self = Self(4);
-    /// A claim, a volume, a class or a driver changed, or a ResourceClaim is new.
+    /// A PersistentVolumeClaim, a PersistentVolume, a StorageClass or a CSI driver changed, or a
+    /// ResourceClaim was created.
     pub(crate) const STORAGE: Self = Self(8);
-    /// All kinds.
+    /// The set that contains all kinds of changes.
     pub(crate) const ALL: Self = Self(15);
 
-    /// Whether both sets have a kind in common.
+    /// Returns `true` if at least one kind of change is in both sets.
     pub(crate) fn intersects(self, other: Self) -> bool {
         self.0 & other.0 != 0
     }
 
-    /// Changes that may make an unschedulable pod schedulable.
+    /// Returns the kinds of changes after which a pod that was refused for these reasons may become
+    /// schedulable.
     pub(crate) fn that_may_help_pod(refused: &Unschedulable) -> Self {
         if refused.problem.is_some() {
             return Self::ALL;
@@ -44,6 +47,7 @@ impl Changes {
         changes
     }
 
+    /// Returns the kinds of changes after which a node may no longer have this `refusal`.
     fn that_may_resolve_refusal(refusal: &Refusal) -> Self {
         match refusal {
             _ if *refusal == TOO_MANY_VOLUMES => Self::STORAGE | Self::POD_GONE,
@@ -59,8 +63,9 @@ impl Changes {
             | Refusal::Insufficient(_)
             | Refusal::PodAntiAffinity
             | Refusal::ExistingAntiAffinity => Self::POD_GONE,
-            // After the deletion of the last matching pod, this one is the
-            // first of its group.
+            // A deletion can satisfy pod affinity too. When the last matching pod is deleted, the
+            // waiting pod may become the first pod of its affinity group, which can run on any
+            // node.
             Refusal::Spread | Refusal::PodAffinity => Self::POD_PLACED | Self::POD_GONE,
             Refusal::VolumeTaken => Self::STORAGE | Self::POD_GONE,
             Refusal::VolumeElsewhere | Refusal::NoVolume => Self::STORAGE,

@@ -1,12 +1,18 @@
-//! Cached state of the cluster, the basis of all decisions.
+//! The scheduler's cache of the cluster, on which all decisions are based.
 //!
-//! Each event updates one object. A pod uses resources of its node as soon as
-//! it is assigned, before the binding is written; otherwise two successive pods
-//! could take the same free core. For the same reason the room that a preemption
-//! makes is kept for its pod, the nominee of the node.
+//! To place a pod, the scheduler must know every node, and the pods that already use each node.
+//! Reading them from the API server for each decision would be far too slow. So [`Cluster`] keeps a
+//! copy in memory, and each watch event updates one object of this copy.
 //!
-//! Every change of a node or its pods gives the node a new version, so that
-//! `assessment.rs` looks again only at nodes that have changed.
+//! The cache also contains decisions that the API does not show yet:
+//!
+//! - A pod uses the resources of its node as soon as the scheduler has chosen the node, before the
+//!   binding is written. Otherwise, two successive pods could take the same free CPU.
+//! - For the same reason, the room that a preemption makes is reserved for the preempting pod. That
+//!   pod is called a *nominee* of the node.
+//!
+//! Every change to a node or to its pods gives the node a new version number. With these numbers,
+//! `assessment.rs` checks again only the nodes that have changed.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -22,7 +28,8 @@ use crate::resource_claims::ResourceClaims;
 use crate::services::ServiceSelectors;
 use crate::volumes::{ClaimError, Volumes, Wants};
 
-/// Nodes, their pods, labels of namespaces, volumes and disruption budgets.
+/// The scheduler's cache of the cluster: the nodes with their pods, the labels of namespaces, the
+/// volumes and the PodDisruptionBudgets.
 #[derive(Debug, Clone, Default)]
 pub struct Cluster {
     /// All nodes, sorted by name. Other modules refer to a node by its index in this list.
@@ -103,77 +110,84 @@ struct TopologyKeys {
 }
 
 impl Cluster {
-    /// All nodes in the order of their names.
+    /// Returns all nodes, sorted by name.
     pub fn nodes(&self) -> &[NodeInfo] {
         &self.nodes
     }
 
-    /// Returns a node.
+    /// Returns the node with this name, or `None` if the node is not in the cache.
     pub fn node(&self, name: &str) -> Option<&NodeInfo> {
         let index = self.node_index(name).ok()?;
         Some(&self.nodes[index])
     }
 
-    /// Index of a node in [`Self::nodes`], or the one that it would have.
+    /// Returns the index of the named node in [`Self::nodes`]. If the node is not in the cache, the
+    /// error contains the index at which the node would be inserted.
     pub(crate) fn node_index(&self, name: &str) -> Result<usize, usize> {
         self.nodes.binary_search_by(|node| node.name().cmp(name))
     }
 
-    /// Indexes of the nodes that have changed after `version`.
+    /// Returns the indexes of the nodes that have changed since the cluster had this `version`.
     pub(crate) fn nodes_changed_since(&self, version: u64) -> impl Iterator<Item = usize> {
         let node_versions = &self.versions.by_node;
         (0..node_versions.len()).filter(move |&index| node_versions[index] > version)
     }
 
+    /// Returns the cluster's current version, which grows with each change to a node or its pods.
     pub(crate) fn version(&self) -> u64 {
         self.versions.latest
     }
 
-    /// Version of the last change that affects all nodes.
+    /// Returns the version of the last change after which all nodes must be assessed again.
     pub(crate) fn structure_version(&self) -> u64 {
         self.versions.structure
     }
 
-    /// All pods that have a node.
+    /// Returns all pods that have a node, whether they are bound or only assumed.
     pub fn pods(&self) -> impl Iterator<Item = &Arc<PodInfo>> + Clone {
         self.pods.values()
     }
 
-    /// The pod with this uid, if it has a node.
+    /// Returns the pod with this UID, if the pod is bound or assumed.
     pub fn pods_by_uid(&self, uid: &str) -> Option<&Arc<PodInfo>> {
         self.pods.get(uid)
     }
 
-    /// Whether any pod has a lower priority.
+    /// Returns `true` if any bound or assumed pod has a lower priority than `priority`.
     pub(crate) fn has_pod_below_priority(&self, priority: i32) -> bool {
         let lowest_priority = self.pod_counts_by_priority.keys().next();
         lowest_priority.is_some_and(|lowest| *lowest < priority)
     }
 
-    /// Topology keys of the required anti-affinity of pods.
+    /// Returns the topology keys that pods have used in their required anti-affinity.
     pub(crate) fn anti_affinity_keys(&self) -> impl Iterator<Item = &String> {
         self.topology_keys.anti_affinity.iter()
     }
 
+    /// Returns the topology keys of the affinity terms with which existing pods raise or lower a
+    /// node's score for a new pod.
     pub(crate) fn weighted_affinity_keys(&self) -> impl Iterator<Item = &String> {
         self.topology_keys.weighted.iter()
     }
 
+    /// Returns the container images of `pod`, each with the fraction of the nodes that have the
+    /// image.
     pub(crate) fn image_shares(&self, pod: &PodInfo) -> ImageShares {
         self.images.shares_for_pod(pod, self.nodes.len())
     }
 
-    /// Claims, volumes and classes.
+    /// Returns the cached claims, volumes and StorageClasses.
     pub fn volumes(&self) -> &Volumes {
         &self.volumes
     }
 
-    /// Claims, volumes and classes, to update them.
+    /// Returns the cached claims, volumes and StorageClasses, so that the caller can update them.
     pub fn volumes_mut(&mut self) -> &mut Volumes {
         &mut self.volumes
     }
 
-    /// The requirements of the pod's claims, or the reason why no node can meet them.
+    /// Returns what the pod's claims require of a node. Fails if a claim has a problem that no node
+    /// can solve, for example if the claim does not exist.
     pub(crate) fn claim_requirements(&self, pod: &PodInfo) -> Result<Wants<'_>, ClaimError> {
         self.resource_claims.check_all_exist(pod)?;
 
@@ -185,28 +199,28 @@ impl Cluster {
         self.volumes.claim_requirements_among(pod, competing_pods)
     }
 
-    /// PodDisruptionBudgets.
+    /// Returns the cached PodDisruptionBudgets.
     pub fn budgets(&self) -> &Budgets {
         &self.budgets
     }
 
-    /// PodDisruptionBudgets, to update them.
+    /// Returns the cached PodDisruptionBudgets, so that the caller can update them.
     pub fn budgets_mut(&mut self) -> &mut Budgets {
         &mut self.budgets
     }
 
-    /// The labels of a namespace, if it is known.
+    /// Returns the labels of the named namespace, or `None` if the namespace is not in the cache.
     pub fn namespace_labels(&self, name: &str) -> Option<&Labels> {
         self.namespaces.get(name)
     }
 
-    /// Whether an affinity term selects `pod`.
+    /// Returns `true` if a term of a pod affinity or anti-affinity selects `pod`.
     pub(crate) fn term_selects_pod(&self, term: &Term, pod: &PodInfo) -> bool {
         term.selects_pod(&pod.namespace, &pod.labels, || self.namespace_labels(&pod.namespace))
     }
 
-    /// Adds or replaces a node. Returns whether a change may affect which pods
-    /// fit; heartbeats and new images do not.
+    /// Adds or replaces a node. Returns `true` if the change may affect which pods fit on the node.
+    /// A heartbeat or a newly pulled image is not such a change.
     pub fn upsert_node(&mut self, node: &Node) -> bool {
         let properties = Properties::from_node(node);
         let storage_changed = self.volumes.upsert_node(node);
@@ -276,7 +290,7 @@ impl Cluster {
         self.versions.by_node.insert(index, self.versions.latest);
     }
 
-    /// Removes a node. Its pods are kept until they are deleted.
+    /// Removes a node. The node's pods remain in the cache until they are deleted.
     pub fn remove_node(&mut self, name: &str) {
         let Ok(index) = self.node_index(name) else { return };
         let node = self.nodes.remove(index);
@@ -306,7 +320,7 @@ impl Cluster {
         }
     }
 
-    /// Adds or replaces a pod that has a node.
+    /// Adds or replaces a bound or assumed pod. The pod uses the resources of its node from now on.
     pub fn upsert_pod(&mut self, pod: Arc<PodInfo>) {
         let is_unchanged = self.pods.get(&pod.uid) == Some(&pod);
         if is_unchanged {
@@ -328,7 +342,8 @@ impl Cluster {
         self.pods.insert(pod.uid.clone(), pod);
     }
 
-    /// Removes a pod and frees its resources. Returns whether it existed.
+    /// Removes a pod, and frees the resources that the pod used on its node. Returns `true` if the
+    /// pod was in the cache.
     pub fn remove_pod(&mut self, uid: &str) -> bool {
         let Some(pod) = self.pods.remove(uid) else { return false };
         self.pods_on_unknown_nodes.remove(uid);
@@ -355,7 +370,8 @@ impl Cluster {
         self.node_index(name).ok()
     }
 
-    /// Keeps room for `pod` on a node, until it is withdrawn.
+    /// Nominates `pod` for `node`. This reserves room for the pod on the node, until
+    /// [`Self::withdraw`] is called.
     pub fn nominate(&mut self, pod: Arc<PodInfo>, node: &str) {
         // A pod can be nominated for only one node at a time.
         self.withdraw(&pod.uid);
@@ -369,7 +385,8 @@ impl Cluster {
         }
     }
 
-    /// Keeps no more room for a pod. Returns the node on which there was some.
+    /// Withdraws the nomination of the pod with this UID, and so frees the room that was reserved
+    /// for the pod. Returns the name of the nominated node, or `None` if the pod was not nominated.
     pub fn withdraw(&mut self, uid: &str) -> Option<String> {
         let nominee = self.nominees.remove(uid)?;
         if let Ok(index) = self.node_index(&nominee.node) {
@@ -379,7 +396,7 @@ impl Cluster {
         Some(nominee.node)
     }
 
-    /// Keeps no more room for any pod.
+    /// Withdraws the nominations of all pods, so that no room is reserved on any node.
     pub(crate) fn withdraw_all_nominations(&mut self) {
         let uids: Vec<String> = self.nominees.keys().cloned().collect();
         for uid in uids {
@@ -387,12 +404,13 @@ impl Cluster {
         }
     }
 
-    /// The node on which room is kept for a pod.
+    /// Returns the name of the node on which room is reserved for the pod with this UID.
     pub fn nominated_node(&self, uid: &str) -> Option<&str> {
         self.nominees.get(uid).map(|nominee| nominee.node.as_str())
     }
 
-    /// Adds or replaces a namespace. Returns whether its labels changed.
+    /// Adds or replaces a namespace. Returns `true` if the namespace is new, or if its labels have
+    /// changed.
     pub fn upsert_namespace(&mut self, namespace: &Namespace) -> bool {
         let Some(name) = &namespace.metadata.name else { return false };
         let labels = namespace.metadata.labels.clone().unwrap_or_default();
@@ -406,7 +424,7 @@ impl Cluster {
         labels_changed
     }
 
-    /// Removes a namespace.
+    /// Removes a namespace from the cache.
     pub fn remove_namespace(&mut self, name: &str) {
         self.namespaces.remove(name);
     }

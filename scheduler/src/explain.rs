@@ -1,8 +1,11 @@
-//! Explains decisions: the nodes that refused a pending pod and why, the scores
-//! that ranked a placed one, and what would have to change for a pod to run.
+//! Explains the scheduler's decisions to users.
 //!
-//! Refusals are computed when somebody asks, from the same rules as decisions. Only
-//! the rankings of recent decisions are kept, since the cluster has changed since.
+//! For a pending pod, the explanation lists why each node refuses the pod, and what would have to
+//! change for the pod to run. For a placed pod, it shows the scores of the best nodes.
+//!
+//! Refusals are calculated when a user requests them, with the same rules that decisions use. The
+//! scores of a placed pod cannot be calculated again, because the cluster has changed since the
+//! decision. The scheduler therefore stores the rankings of its recent decisions.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Arc;
@@ -24,21 +27,24 @@ use crate::place::{Placement, Placer};
 use crate::score::RULES;
 use crate::volumes::Volumes;
 
-/// Number of decisions that are kept, at most about 500 bytes each.
+/// The maximum number of recent decisions that are stored. Each decision uses at most about 500
+/// bytes.
 const MAX_STORED_DECISIONS: usize = 1000;
-/// Number of alternatives in [`Explanation::changes`].
+/// The maximum number of alternative fixes that [`Explanation::changes`] suggests.
 const MAX_ALTERNATIVE_FIXES: usize = 3;
 
-/// The most recent decisions.
+/// The scheduler's most recent placements of pods, stored so that they can be explained later.
 #[derive(Debug, Default)]
 pub(crate) struct RecentDecisions {
+    /// Each pod's placement and the time of the decision, by the pod's UID.
     by_uid: HashMap<String, (Placement, Timestamp)>,
-    /// Uids, the oldest first.
+    /// The UIDs of the pods in `by_uid`, with the oldest decision first.
     uids_by_age: VecDeque<String>,
 }
 
 impl RecentDecisions {
-    /// Adds a decision, and forgets the oldest one if there are too many.
+    /// Stores the placement of the pod with this `uid`. If too many decisions are stored, the
+    /// oldest decision is removed.
     pub(crate) fn add(&mut self, uid: &str, placement: Placement, now: Timestamp) {
         let is_new = self.by_uid.insert(uid.to_owned(), (placement, now)).is_none();
         if is_new {
@@ -51,7 +57,8 @@ impl RecentDecisions {
         }
     }
 
-    /// Explains a pod that has a node.
+    /// Explains why the pod with this `uid` was placed on `node`. The scores are included if the
+    /// decision is still stored.
     fn explain_placement(&self, uid: &str, node: &str) -> Explanation {
         let scheduled = Explanation {
             verdict: Verdict::Scheduled,
@@ -97,7 +104,9 @@ impl RecentDecisions {
     }
 }
 
-/// Explains `object` while this scheduler does not run. `holder` has its Lease.
+/// Explains the state of the pod `object` in a cluster where Skiff's scheduler does not run.
+/// `holder` is the other scheduler that holds the Lease `kube-system/kube-scheduler`, if there is
+/// one.
 pub fn explain_absence(object: &Pod, holder: Option<&str>) -> Explanation {
     if let Err(explanation) = pending_pod_or_explanation(object, &RecentDecisions::default()) {
         return *explanation;
@@ -125,7 +134,9 @@ pub fn explain_absence(object: &Pod, holder: Option<&str>) -> Explanation {
     Explanation { message, ..Explanation::default() }
 }
 
-/// The pod, if it waits for the default scheduler. Otherwise the reason why not.
+/// Returns the pod's scheduling data if the pod is waiting for the default scheduler. Otherwise,
+/// the error is the finished explanation, for example that the pod already has a node or has
+/// scheduling gates.
 fn pending_pod_or_explanation(
     object: &Pod,
     decisions: &RecentDecisions,
@@ -162,7 +173,8 @@ fn pending_pod_or_explanation(
     Ok(info)
 }
 
-/// Explains `object`. `last_event_message` is the message of its last event.
+/// Explains why the pod `object` has its node, or why the pod has no node yet. `last_event_message`
+/// is the message of the last Event that the scheduler reported for the pod.
 pub(crate) fn explain_pod(
     object: &Pod,
     last_event_message: Option<&str>,
@@ -219,7 +231,9 @@ pub(crate) fn explain_pod(
     explanation
 }
 
-/// Names the pods of the asker's namespace, and only counts those of others.
+/// Returns the names of those `pods` that are in `visible_namespace`. Pods in other namespaces are
+/// only counted, so that their names remain hidden from the user. Each item of `pods` is a
+/// namespace and a name.
 fn visible_pod_names<'a>(
     visible_namespace: &str,
     pods: impl Iterator<Item = (&'a str, &'a str)>,
@@ -234,7 +248,7 @@ fn visible_pod_names<'a>(
     names
 }
 
-/// Explains a pod that waits for a node.
+/// Explains why a pending pod has no node, by trying to place the pod in the current cluster.
 fn explain_pending_pod(pod: &Arc<PodInfo>, placer: &mut Placer, cluster: &Cluster) -> Explanation {
     let nodes = cluster.nodes();
     let template = Explanation {
@@ -267,6 +281,7 @@ fn explain_pending_pod(pod: &Arc<PodInfo>, placer: &mut Placer, cluster: &Cluste
     if nodes.is_empty() {
         return Explanation { message, changes: vec!["add a node".into()], ..template };
     }
+    // Collect all refusals of each node, and suggest a fix for each refusal.
     let assessment = placer.assessment_for(pod, cluster);
     let minimums = assessment.global_minimums();
     let volumes = cluster.volumes();
@@ -289,8 +304,8 @@ fn explain_pending_pod(pod: &Arc<PodInfo>, placer: &mut Placer, cluster: &Cluste
     Explanation { message, refused, changes, ..template }
 }
 
-/// The least changes after which the pod could run. Nodes that need the same ones
-/// count as one alternative.
+/// Returns the alternative ways to make the pod fit, beginning with the way that needs the fewest
+/// changes. Nodes that need the same changes form one alternative.
 fn alternative_fixes(refused: &[RefusedNode]) -> Vec<String> {
     // The key begins with the number of changes, so that the map sorts the simplest fix first.
     let mut nodes_by_changes: BTreeMap<(usize, Vec<&str>), Vec<&str>> = BTreeMap::new();
@@ -312,7 +327,8 @@ fn alternative_fixes(refused: &[RefusedNode]) -> Vec<String> {
     fixes
 }
 
-/// A change that would lift a refusal.
+/// Returns advice for the user: a change after which `node` would no longer have this `refusal` for
+/// `pod`.
 fn fix_for_refusal(refusal: &Refusal, pod: &PodInfo, node: &NodeInfo, volumes: &Volumes) -> String {
     match refusal {
         _ if *refusal == TOO_MANY_VOLUMES => "remove a pod with a volume of the same driver".into(),
@@ -365,6 +381,7 @@ fn fix_for_refusal(refusal: &Refusal, pod: &PodInfo, node: &NodeInfo, volumes: &
     }
 }
 
+/// Returns advice for a `pod` that requests more of `resource` than `node` has free.
 fn fix_for_resource_shortage(resource: &str, pod: &PodInfo, node: &NodeInfo) -> String {
     let to_quantity = |amount: i64| match resource {
         "cpu" => Quantity::from_millis(amount),

@@ -1,14 +1,18 @@
-//! Requirements that a node must meet for a pod.
+//! Filters out the nodes on which a pod cannot run.
 //!
-//! The rules and their order are upstream's default plug-ins; the messages are
-//! upstream's too, since people and scripts search for them
-//! (`kubectl describe pod`: `0/3 nodes are available: …`).
+//! A pod cannot run on every node. For example, a node may have too little free memory, lack a
+//! label that the pod selects, or have a taint that the pod does not tolerate. [`filter`] checks
+//! one node for one pod, and returns a [`Refusal`] for each reason that it finds.
 //!
-//! This file has the rules about the node alone. Those about pods elsewhere,
-//! spreading and affinity, need counts over all nodes: `assessment.rs`.
+//! The rules and their order are those of the default plug-ins of Kubernetes' scheduler. The
+//! messages are the same as in Kubernetes too, because people and scripts search for them. For
+//! example, `kubectl describe pod` shows `0/3 nodes are available: …`.
 //!
-//! To add a filter: a variant of [`Refusal`] with its message, a rule in `RULES`, and
-//! a row in the tests below.
+//! This file contains the *node-local* rules, which look only at one node and its pods. Topology
+//! spreading and pod affinity must count pods on all nodes, so their rules are in `assessment.rs`.
+//!
+//! To add a filter, add a variant of [`Refusal`] with its message, a rule to `RULES`, and a row to
+//! the table in the tests below.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -22,59 +26,67 @@ use crate::node_info::NodeInfo;
 use crate::pod_info::PodInfo;
 use crate::resources::Resources;
 
-/// The rules that compare a pod with a node, in upstream's order.
+/// The rules that check a node for a pod, in the order in which Kubernetes applies them. Each rule
+/// returns `None` if the node passes.
 const RULES: [fn(&PodInfo, &NodeInfo) -> Option<Refusal>; 5] =
     [check_cordon, check_node_name, check_taints, check_node_affinity, check_host_ports];
 
-/// Taint that `kubectl cordon` implies.
+/// The key of the taint that a pod must tolerate to be placed on a cordoned node
+/// (`kubectl cordon`).
 const UNSCHEDULABLE_TAINT: &str = "node.kubernetes.io/unschedulable";
 
-/// The reason why a node was refused.
+/// A reason why a pod cannot run on a node.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Refusal {
-    /// The node is cordoned.
+    /// The node is cordoned, which means that its `spec.unschedulable` is set.
     Cordoned,
-    /// The pod names another node.
+    /// The pod's `spec.nodeName` specifies another node.
     NodeName,
-    /// A taint that the pod does not tolerate.
+    /// The node has a taint that the pod does not tolerate.
     Taint {
         /// The taint's key.
         key: String,
         /// The taint's value.
         value: String,
     },
-    /// `nodeSelector` or required node affinity does not match.
+    /// The node does not match the pod's `nodeSelector` or required node affinity.
     NodeAffinity,
-    /// A host port is taken.
+    /// Another pod on the node already uses a host port that the pod needs.
     HostPort,
-    /// The node has its maximum number of pods.
+    /// The node already has its maximum number of pods.
     TooManyPods,
-    /// Too little of a resource is free.
+    /// The node has too little of the named resource left, because other pods have requested it.
     Insufficient(Cow<'static, str>),
-    /// The node has less of a resource than the pod requests, even if it is
-    /// empty.
+    /// The node has less of the named resource than the pod requests. The pod would not fit even if
+    /// the node were empty.
     TooSmall(Cow<'static, str>),
-    /// A spread constraint would be violated.
+    /// Placing the pod on the node would violate a topology spread constraint of the pod.
     Spread,
-    /// The node lacks the topology label of a spread constraint.
+    /// The node lacks the label that a topology spread constraint of the pod uses as its
+    /// `topologyKey`.
     SpreadLabel,
-    /// No pod there matches the required pod affinity.
+    /// No pod in the node's topology domain matches the new pod's required pod affinity.
     PodAffinity,
-    /// A pod there matches the required pod anti-affinity.
+    /// A pod in the node's topology domain matches the new pod's required pod anti-affinity.
     PodAntiAffinity,
-    /// The required anti-affinity of a pod there matches this pod.
+    /// A pod in the node's topology domain has a required anti-affinity that matches the new pod.
     ExistingAntiAffinity,
-    /// Another pod uses a claim with the access mode `ReadWriteOncePod`.
+    /// One of the pod's claims has the access mode `ReadWriteOncePod`, and another pod already uses
+    /// that claim.
     VolumeTaken,
-    /// The volume of a claim is not accessible from the node.
+    /// The volume of one of the pod's claims is not accessible from the node.
     VolumeElsewhere,
-    /// No volume is available for a claim there, and none can be provisioned.
+    /// One of the pod's claims has no available volume on the node, and no volume can be
+    /// provisioned there.
     NoVolume,
 }
 
-/// The node has the most volumes that a CSI driver allows. No real resource has a space in its name.
+/// The refusal for a node that would exceed the number of volumes that a CSI driver allows.
+///
+/// This refusal reuses the variant `Insufficient`. It cannot be confused with a real resource,
+/// because no resource has a space in its name.
 pub(crate) const TOO_MANY_VOLUMES: Refusal = Refusal::Insufficient(Cow::Borrowed("volume count"));
-/// A CSI driver has no room for a new volume there.
+/// The refusal for a node on which a CSI driver has too little storage capacity for a new volume.
 pub(crate) const NO_CAPACITY: Refusal = Refusal::TooSmall(Cow::Borrowed("volume capacity"));
 
 impl fmt::Display for Refusal {
@@ -112,7 +124,7 @@ impl fmt::Display for Refusal {
 }
 
 impl Refusal {
-    /// The upstream plug-in with this filter.
+    /// Returns the name of the plug-in of Kubernetes' scheduler that reports this refusal.
     pub fn plugin(&self) -> &'static str {
         match self {
             _ if *self == TOO_MANY_VOLUMES => "NodeVolumeLimits",
@@ -132,8 +144,8 @@ impl Refusal {
         }
     }
 
-    /// Whether the removal of pods from the node may lift it, so that preemption
-    /// can help.
+    /// Returns `true` if removing other pods from the node may resolve this refusal. Only then can
+    /// preemption help.
     pub fn yields_to_preemption(&self) -> bool {
         match self {
             Self::HostPort
@@ -155,7 +167,8 @@ impl Refusal {
         }
     }
 
-    /// Whether the node and its pods alone decide about it.
+    /// Returns `true` if this refusal depends only on the node and its pods, and not on other nodes
+    /// or on volumes.
     pub(crate) fn is_node_local(&self) -> bool {
         match self {
             _ if *self == TOO_MANY_VOLUMES || *self == NO_CAPACITY => false,
@@ -179,9 +192,11 @@ impl Refusal {
     }
 }
 
-/// Refusals of `node`, as far as the node and its pods alone decide; empty if it
-/// fits. As upstream, this reports every missing resource, but only the first
-/// violation of the other rules.
+/// Checks `node` against the node-local rules, and returns the reasons why `pod` cannot run on the
+/// node. The list is empty if the node passes all of these rules.
+///
+/// As in Kubernetes, the list contains either the first rule that fails, or every resource of which
+/// the node has too little.
 pub fn filter(pod: &PodInfo, node: &NodeInfo) -> Vec<Refusal> {
     for rule in RULES {
         if let Some(refusal) = rule(pod, node) {
@@ -191,13 +206,14 @@ pub fn filter(pod: &PodInfo, node: &NodeInfo) -> Vec<Refusal> {
     check_free_resources(pod, node)
 }
 
-/// Whether `node` refuses the pod, whatever other pods it has.
+/// Returns `true` if `node` refuses `pod` for a reason that removing other pods cannot resolve.
 pub(crate) fn refuses_despite_preemption(pod: &PodInfo, node: &NodeInfo) -> bool {
     let refusals = filter(pod, node);
     refusals.iter().any(|refusal| !refusal.yields_to_preemption())
 }
 
-/// Whether `node` lacks CPU or memory for the pod even without its pod `other`.
+/// Returns `true` if `node` would still have too little CPU or memory for `pod` after the pod
+/// `other` is removed from the node.
 pub(crate) fn lacks_room_even_without(pod: &PodInfo, node: &NodeInfo, other: &PodInfo) -> bool {
     // `amount_of` selects one resource, such as CPU, from a set of resources.
     let has_too_little = |amount_of: fn(&Resources) -> i64| {
@@ -212,7 +228,8 @@ pub(crate) fn lacks_room_even_without(pod: &PodInfo, node: &NodeInfo, other: &Po
     lacks_room && built_in_daemon(&pod.namespace, &pod.spec).is_none()
 }
 
-/// All refusals of `node`, for people who want to know what has to change.
+/// Returns all node-local reasons why `pod` cannot run on `node`. Unlike [`filter`], this function
+/// does not stop at the first rule that fails, so that a user learns everything that must change.
 pub fn every_refusal(pod: &PodInfo, node: &NodeInfo) -> Vec<Refusal> {
     let mut refusals = Vec::new();
     for rule in RULES {
@@ -224,17 +241,20 @@ pub fn every_refusal(pod: &PodInfo, node: &NodeInfo) -> Vec<Refusal> {
     refusals
 }
 
+/// Refuses a cordoned node, unless the pod tolerates the taint that stands for a cordon.
 fn check_cordon(pod: &PodInfo, node: &NodeInfo) -> Option<Refusal> {
     let tolerations = pod.spec.tolerations.as_deref().unwrap_or_default();
     let is_refused = node.properties.unschedulable && !is_tolerated(tolerations, &cordon_taint());
     is_refused.then_some(Refusal::Cordoned)
 }
 
+/// Refuses the node if the pod's `spec.nodeName` specifies another node.
 fn check_node_name(pod: &PodInfo, node: &NodeInfo) -> Option<Refusal> {
     let wants_other_node = pod.node.as_ref().is_some_and(|name| name != node.name());
     wants_other_node.then_some(Refusal::NodeName)
 }
 
+/// Refuses the node if it has a taint that the pod does not tolerate.
 fn check_taints(pod: &PodInfo, node: &NodeInfo) -> Option<Refusal> {
     let tolerations = pod.spec.tolerations.as_deref().unwrap_or_default();
     let taints = &node.properties.taints;
@@ -245,11 +265,13 @@ fn check_taints(pod: &PodInfo, node: &NodeInfo) -> Option<Refusal> {
     Some(Refusal::Taint { key: taint.key.clone(), value: taint.value.clone().unwrap_or_default() })
 }
 
+/// Refuses the node if it does not match the pod's `nodeSelector` or required node affinity.
 fn check_node_affinity(pod: &PodInfo, node: &NodeInfo) -> Option<Refusal> {
     let node_matches = node.view().suits(&pod.spec);
     if node_matches { None } else { Some(Refusal::NodeAffinity) }
 }
 
+/// Refuses the node if one of its pods already uses a host port that `pod` needs.
 fn check_host_ports(pod: &PodInfo, node: &NodeInfo) -> Option<Refusal> {
     let ports = HostPorts::of(&pod.spec);
     if ports.is_empty() {
@@ -260,8 +282,11 @@ fn check_host_ports(pod: &PodInfo, node: &NodeInfo) -> Option<Refusal> {
     is_port_taken.then_some(Refusal::HostPort)
 }
 
-/// Checks the node's free resources. Zero requests fit on an overcommitted
-/// node. [`is_full_without`] must have the same exceptions, or preemption skips the best node.
+/// Returns a refusal for each resource of which `node` has too little for `pod`. A request of zero
+/// always fits, even on an overcommitted node.
+///
+/// [`lacks_room_even_without`] must make the same exceptions as this function. Otherwise,
+/// preemption could skip the best node.
 fn check_free_resources(pod: &PodInfo, node: &NodeInfo) -> Vec<Refusal> {
     let mut refusals = Vec::new();
     if shares_room_with_predecessor(pod, node) {
@@ -283,7 +308,8 @@ fn check_free_resources(pod: &PodInfo, node: &NodeInfo) -> Vec<Refusal> {
     refusals
 }
 
-/// Whether the pod shares the room of its predecessor, see [`built_in_daemon`].
+/// Returns `true` if `pod` belongs to Skiff's gateway or mesh, and replaces a pod on `node` that
+/// has the same requests. The new pod then needs no room of its own (see [`built_in_daemon`]).
 fn shares_room_with_predecessor(pod: &PodInfo, node: &NodeInfo) -> bool {
     let Some(daemon) = built_in_daemon(&pod.namespace, &pod.spec) else { return false };
 
@@ -293,7 +319,8 @@ fn shares_room_with_predecessor(pod: &PodInfo, node: &NodeInfo) -> bool {
     })
 }
 
-/// The name of a resource. The common ones need no copy for each of thousands of nodes.
+/// Converts the name of a resource into a value that a [`Refusal`] can store. The common names are
+/// not copied, because thousands of nodes may return the same refusal.
 fn owned_resource_name(name: &str) -> Cow<'static, str> {
     match name {
         "cpu" => Cow::Borrowed("cpu"),
@@ -302,8 +329,10 @@ fn owned_resource_name(name: &str) -> Cow<'static, str> {
     }
 }
 
-/// Calls `check` for each requested resource with its name, the request, and the
-/// node's allocatable and used amounts.
+/// Calls `visit` for each resource of which `requests` contains more than zero.
+///
+/// The arguments of `visit` are the resource's name, the requested amount, the node's allocatable
+/// amount, and the amount that the node's pods already use.
 pub(crate) fn for_each_request(
     requests: &Resources,
     node: &NodeInfo,
@@ -343,6 +372,7 @@ pub(crate) fn for_each_request(
     }
 }
 
+/// Returns the taint that a pod must tolerate to be placed on a cordoned node.
 fn cordon_taint() -> Taint {
     Taint { key: UNSCHEDULABLE_TAINT.into(), effect: "NoSchedule".into(), ..Taint::default() }
 }
@@ -373,6 +403,8 @@ mod tests {
         };
         let spread = json!({"topologySpreadConstraints": [{"maxSkew": 1, "topologyKey": "rack",
             "whenUnsatisfiable": "DoNotSchedule", "labelSelector": {"matchLabels": {"app": "web"}}}]});
+        // Each case has a name, the new pod's spec, a patch for the node, the pods that are already
+        // on the node, and the expected result.
         type Case =
             (&'static str, Value, Value, Vec<(PodInfo, &'static str)>, Result<(), &'static str>);
         let cases: Vec<Case> = vec![

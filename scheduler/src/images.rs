@@ -1,29 +1,33 @@
-//! Image locality: points for nodes that have a pod's images.
+//! Image locality: gives points to nodes that already have a pod's container images.
 //!
-//! An image counts with its size times the share of the nodes that have it. Otherwise the
-//! first node that pulled a large image would get all of its pods.
+//! The size of each image is multiplied by the share of all nodes that have the image. Without this
+//! factor, the first node that pulled a large image would get all pods that use the image.
 
 use std::collections::HashMap;
 
 use crate::node_info::{NodeInfo, Properties};
 use crate::pod_info::PodInfo;
 
-/// Bytes that give no points yet.
+/// A node gets no points if the weighted size of the pod's images on the node is at most this many
+/// bytes.
 const MIN_SCORED_BYTES: i64 = 23 << 20;
-/// Bytes per container that give all points.
+/// A node gets the maximum points if the weighted size of the pod's images on the node reaches this
+/// many bytes per container.
 const MAX_SCORED_BYTES_PER_CONTAINER: i64 = 1000 << 20;
 
-/// Numbers of nodes by the name of an image that they have.
+/// For each image name, the number of nodes that have the image.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct ImageCounts(HashMap<String, usize>);
 
 impl ImageCounts {
+    /// Counts the images of a node that was added or updated.
     pub(crate) fn add_node(&mut self, node: &Properties) {
         for name in node.images.keys() {
             *self.0.entry(name.clone()).or_default() += 1;
         }
     }
 
+    /// Stops counting the images of a node. An image that no node has any more is forgotten.
     pub(crate) fn remove_node(&mut self, node: &Properties) {
         for name in node.images.keys() {
             match self.0.get_mut(name) {
@@ -35,7 +39,8 @@ impl ImageCounts {
         }
     }
 
-    /// The images of `pod` in a cluster of so many `node_count`.
+    /// Returns the image of each container of `pod`, with the share of the nodes that have the
+    /// image. `node_count` is the number of all nodes in the cluster.
     pub(crate) fn shares_for_pod(&self, pod: &PodInfo, node_count: usize) -> ImageShares {
         let containers = pod.spec.init_containers.iter().flatten().chain(&pod.spec.containers);
         let shares = containers.map(|container| {
@@ -55,12 +60,13 @@ impl ImageCounts {
     }
 }
 
-/// The image of each container of a pod, with the share of the nodes that have it.
+/// The image name of each container of a pod, with the share (from 0 to 1) of all nodes that have
+/// the image.
 #[derive(Debug, PartialEq)]
 pub(crate) struct ImageShares(Vec<(String, f64)>);
 
 impl ImageShares {
-    /// Points of `node`, from 0 to `max`.
+    /// Returns the points, from 0 to `max`, that `node` gets for already having the pod's images.
     pub(crate) fn locality_points(&self, node: &NodeInfo, max: i64) -> i64 {
         let weighted_sizes = self.0.iter().filter_map(|(name, share)| {
             let size_bytes = *node.properties.images.get(name)?;

@@ -1,20 +1,32 @@
-//! Scheduler: assigns a node to every pending pod, or reports why none fits.
+//! The scheduler assigns a node to every pending pod, or reports why no node fits the pod.
 //!
-//! Reads pods, nodes, namespaces, Services, disruption budgets, claims, volumes and storage
-//! classes through watches; where needed, also CSI's kinds and the Events of claims.
-//! Writes bindings, the `PodScheduled` condition and the
-//! nomination of unschedulable pods, the volume or node for claims that wait for
-//! their first pod, and events. Deletes pods that are preempted.
+//! A new pod usually has no node, and no agent starts the pod until it has one. The scheduler first
+//! *filters* out the nodes on which the pod cannot run. Then it *scores* the other nodes, and
+//! *binds* the pod to the node with the highest score.
 //!
-//! Decisions are pure: [`place::Placer`] takes a pod and the cached state of the
-//! cluster ([`cluster::Cluster`]), and returns the best node with its points, or the
-//! refusals. It uses the rules in [`filter`] and `assessment` (requirements) and
-//! [`score`] (preferences). [`preempt`] picks victims for a pod that fits nowhere.
-//! The rest is thin: `run` updates the cache from watches and runs the queue, `bind`
-//! writes to the API, `explain` answers why a pod has its node, or none.
+//! The scheduler watches pods, nodes, namespaces, Services, PodDisruptionBudgets, claims, volumes
+//! and StorageClasses. If the cluster needs them, it also watches the kinds of CSI and the Events
+//! about claims.
 //!
-//! A decision looks again only at nodes that have changed (`assessment`), and in a large
-//! cluster only at a part of them (`sampling`).
+//! The scheduler writes bindings and Events. For an unschedulable pod, it writes the condition
+//! `PodScheduled` and the nominated node. For a claim that waits for its first pod, it writes the
+//! chosen volume or node. It also deletes the pods that are preempted.
+//!
+//! The code that decides does no I/O:
+//!
+//! - [`place::Placer`] takes a pod and the cached state of the cluster ([`cluster::Cluster`]). It
+//!   returns the best node with its points, or the reasons why the nodes refuse the pod.
+//! - [`filter`] and `assessment` contain the requirements, and [`score`] contains the preferences.
+//! - [`preempt`] chooses the pods to evict for a pod that fits on no node.
+//!
+//! Three modules connect these decisions to the cluster:
+//!
+//! - `run` updates the cache from watches, and takes pods from the scheduling queue.
+//! - `bind` writes the decisions to the API.
+//! - `explain` tells a user why a pod has its node, or why it has no node.
+//!
+//! Two shortcuts keep decisions fast. A decision checks again only the nodes that have changed
+//! (`assessment`). In a large cluster, it checks only a sample of the nodes (`sampling`).
 
 #![cfg_attr(not(test), warn(clippy::arithmetic_side_effects))]
 
@@ -56,5 +68,5 @@ mod testing;
 pub use explain::explain_absence;
 pub use run::{Explainer, Questions, run};
 
-/// Name of this scheduler in `spec.schedulerName`.
+/// The name by which a pod selects this scheduler in `spec.schedulerName`.
 pub const SCHEDULER_NAME: &str = "default-scheduler";

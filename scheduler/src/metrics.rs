@@ -1,4 +1,5 @@
-//! Scheduler metrics under upstream's names, in the process's default registry.
+//! The scheduler's Prometheus metrics. They have the same names as in Kubernetes, and are
+//! registered in the default registry of the process.
 
 use std::sync::LazyLock;
 use std::time::Duration;
@@ -13,7 +14,8 @@ use crate::SCHEDULER_NAME;
 
 static METRICS: LazyLock<prometheus::Result<Metrics>> = LazyLock::new(Metrics::register);
 
-/// Records an attempt with the result `scheduled` or `unschedulable`.
+/// Records one attempt to schedule a pod, and its duration. `result` is `scheduled` or
+/// `unschedulable`.
 pub(crate) fn record_attempt(result: &str, duration: Duration) {
     let Ok(metrics) = &*METRICS else { return };
     metrics.attempts.with_label_values(&[SCHEDULER_NAME, result]).inc();
@@ -21,7 +23,8 @@ pub(crate) fn record_attempt(result: &str, duration: Duration) {
     metrics.algorithm.observe(duration.as_secs_f64());
 }
 
-/// Records a search for victims, and their number if it succeeded.
+/// Records one attempt at preemption. `victims` is the number of pods to evict, or `None` if the
+/// attempt failed.
 pub(crate) fn record_preemption(victims: Option<usize>) {
     let Ok(metrics) = &*METRICS else { return };
     metrics.preemptions.inc();
@@ -30,7 +33,8 @@ pub(crate) fn record_preemption(victims: Option<usize>) {
     }
 }
 
-/// Sets the number of pending pods in each named queue.
+/// Sets the gauge of pending pods. Each item of `lengths` is the name of a queue and the number of
+/// pods in that queue.
 pub(crate) fn set_pending_pod_counts(lengths: [(&str, usize); 3]) {
     let Ok(metrics) = &*METRICS else { return };
     for (queue, pod_count) in lengths {

@@ -1,4 +1,9 @@
-//! A node with its pods, reduced to the data that scheduling needs.
+//! A node with its pods, reduced to the data that the scheduler needs.
+//!
+//! For every decision, the scheduler must know how much room each node has left. A Node object does
+//! not contain this number, because it follows from the requests of the node's pods. So
+//! [`NodeInfo`] keeps each node together with its pods, and updates the sum of their requests
+//! whenever a pod is added or removed.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -10,26 +15,28 @@ use skiff_api::quantity::Quantity;
 use crate::pod_info::{Labels, PodInfo};
 use crate::resources::Resources;
 
-/// Properties of a node, reduced to the data that scheduling needs.
+/// The fields of a Node object that the scheduler needs.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Properties {
-    /// `metadata.name`.
+    /// The node's `metadata.name`.
     pub name: String,
-    /// `metadata.labels`.
+    /// The node's `metadata.labels`.
     pub labels: Labels,
-    /// `spec.taints`.
+    /// The node's `spec.taints`.
     pub taints: Vec<Taint>,
-    /// `spec.unschedulable`, set by `kubectl cordon`.
+    /// The node's `spec.unschedulable`, which `kubectl cordon` sets.
     pub unschedulable: bool,
-    /// `status.allocatable`.
+    /// The resources that the node offers to pods, from its `status.allocatable`.
     pub allocatable: Resources,
-    /// Maximum number of pods.
+    /// The maximum number of pods that may run on the node.
     pub max_pods: usize,
-    /// Names of its images, with their sizes in bytes.
+    /// The container images that the node already has. Each image name maps to the image's size in
+    /// bytes.
     pub images: HashMap<String, i64>,
 }
 
 impl Properties {
+    /// Copies the fields that the scheduler needs from a Node object.
     pub(crate) fn from_node(node: &Node) -> Self {
         let spec = node.spec.clone().unwrap_or_default();
 
@@ -54,7 +61,7 @@ impl Properties {
         }
     }
 
-    /// Whether both would fit the same pods if they were empty.
+    /// Returns `true` if two empty nodes with these properties would accept the same pods.
     pub(crate) fn fits_same_pods(&self, other: &Self) -> bool {
         self.labels == other.labels
             && self.taints == other.taints
@@ -78,39 +85,45 @@ fn image_sizes(node: &Node) -> HashMap<String, i64> {
     sizes
 }
 
-/// A node with its pods. A clone is cheap: a simulated node, without the victims
-/// of a preemption or with its nominees.
+/// A node with its pods and the sum of their requests.
+///
+/// A `NodeInfo` is cheap to clone. The scheduler uses clones to simulate a node, for example
+/// without the victims of a preemption, or with the node's nominees.
 #[derive(Debug, Clone, Default)]
 pub struct NodeInfo {
-    /// The node itself.
+    /// The fields that were copied from the Node object.
     pub properties: Arc<Properties>,
-    /// Its pods.
+    /// The pods that are bound to the node or assumed on the node.
     pub pods: Vec<Arc<PodInfo>>,
-    /// Pods for which room is kept here.
+    /// The pending pods for which room is reserved on this node.
     pub nominees: Vec<Arc<PodInfo>>,
-    /// Sum of its pods' requests.
+    /// The sum of the resource requests of the node's pods.
     pub requested: Resources,
-    /// Sum of CPU and memory with which its pods are scored.
+    /// The CPU (in millicores) and the memory (in bytes) that count as used when the node is
+    /// scored. Unlike `requested`, these sums include default amounts for containers without
+    /// requests.
     pub nominal: (i64, i64),
 }
 
 impl NodeInfo {
-    /// Its name.
+    /// Returns the node's name.
     pub fn name(&self) -> &str {
         &self.properties.name
     }
 
-    /// The value of its label `key`, which is its topology domain.
+    /// Returns the value of the node's label `key`. If `key` is a topology key, this value
+    /// identifies the node's topology domain, such as its zone.
     pub fn label(&self, key: &str) -> Option<&str> {
         self.properties.labels.get(key).map(String::as_str)
     }
 
-    /// The node as selectors see it.
+    /// Returns the node's name and labels, which node selectors and node affinity are matched
+    /// against.
     pub fn view(&self) -> NodeView<'_> {
         NodeView { name: self.name(), labels: &self.properties.labels }
     }
 
-    /// Adds a pod.
+    /// Adds a pod to the node, and counts the pod's requests as used.
     pub fn add(&mut self, pod: Arc<PodInfo>) {
         self.requested.add(&pod.requests);
 
@@ -121,16 +134,17 @@ impl NodeInfo {
         self.pods.push(pod);
     }
 
-    /// Removes a pod. Returns whether it was there.
+    /// Removes the pod with this UID from the node. Returns `true` if the pod was on the node.
     pub fn remove(&mut self, uid: &str) -> bool {
-        // A preemption often removes the pod that it has just added.
+        // Search from the end, because a simulated preemption often removes the pod that it has
+        // just added.
         let Some(index) = self.pods.iter().rposition(|pod| pod.uid == uid) else { return false };
         let pod = self.pods.swap_remove(index);
         self.subtract_requests(&pod);
         true
     }
 
-    /// Subtracts the resources of a pod that is gone.
+    /// Subtracts the requests of a removed pod from the resources that are used on the node.
     fn subtract_requests(&mut self, pod: &PodInfo) {
         self.requested.subtract(&pod.requests);
 
@@ -139,7 +153,8 @@ impl NodeInfo {
         self.nominal = (used_cpu - pod_cpu, used_memory - pod_memory);
     }
 
-    /// The node without the pods that `goes` selects, and these pods.
+    /// Simulates the removal of the pods that `should_remove` selects. Returns a copy of the node
+    /// without these pods, and the list of the removed pods.
     pub fn without(&self, should_remove: impl Fn(&PodInfo) -> bool) -> (Self, Vec<Arc<PodInfo>>) {
         let (removed, remaining): (Vec<_>, Vec<_>) =
             self.pods.iter().cloned().partition(|pod| should_remove(pod));
@@ -157,8 +172,10 @@ impl NodeInfo {
         (node, removed)
     }
 
-    /// The node as a pod of this priority must see it: with the nominees that it
-    /// may not displace. `None` if there are none.
+    /// Returns a copy of the node in which the nominees with at least this `priority` count as pods
+    /// of the node. A new pod with this priority must not take their room.
+    ///
+    /// Returns `None` if the node has no such nominee, so that the caller can use the node itself.
     pub fn with_nominees(&self, priority: i32) -> Option<Self> {
         let mut simulated_node: Option<Self> = None;
         for nominee in &self.nominees {

@@ -1,8 +1,17 @@
-//! Picks a node for a pod: filters the nodes, then takes the one with the
-//! highest score.
+//! Chooses the node on which a pod will run.
 //!
-//! In a large cluster the search ends when enough nodes fit (`sampling`). Unlike
-//! upstream, a pod with preferences sees all nodes.
+//! Some nodes cannot run a pod at all, and some of the other nodes suit the pod better than the
+//! rest. [`Placer::place`] therefore decides in four steps:
+//!
+//! 1. **Prepare:** find out what the pod requires of a node.
+//! 2. **Candidates:** choose the nodes to check.
+//! 3. **Filter:** keep the candidates that meet every requirement.
+//! 4. **Score:** give points to the remaining nodes, and take the node with the highest score.
+//!
+//! This file only decides. It reads the cached cluster, and writes nothing to the API.
+//!
+//! In a large cluster, the search stops when enough nodes fit (see `sampling`). Unlike in
+//! Kubernetes, all nodes are checked if the pod has preferences of its own.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Arc;
@@ -16,28 +25,32 @@ use crate::sampling::Candidates;
 use crate::score::{RULES, points_by_rule, weighted_total};
 use crate::volumes::Wants;
 
-/// Number of assessments that are kept for later pods. One takes about 60 bytes
-/// per node, more with rules about other pods.
+/// The maximum number of assessments that are cached for later pods. An assessment takes about 60
+/// bytes per node, and more if it has rules about other pods.
 const MAX_CACHED_ASSESSMENTS: usize = 8;
-/// Number of nodes in a [`Placement`]'s ranking.
+/// The maximum number of nodes in the ranking of a [`Placement`].
 const MAX_RANKED_NODES: usize = 5;
 
-/// No node fits, with the reasons.
+/// The reasons why no node fits a pod.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Unschedulable {
-    /// Number of all nodes.
+    /// The number of nodes in the cluster.
     pub nodes: usize,
-    /// Number of nodes by refusal. A node may have several.
+    /// For each refusal, the number of nodes that refused the pod for this reason. One node may
+    /// have several refusals.
     pub refusals: BTreeMap<Refusal, usize>,
-    /// Reason that applies to all nodes. There are no refusals then.
+    /// A problem that rules out all nodes, such as a missing claim. If it is set, `refusals` is
+    /// empty.
     pub problem: Option<String>,
-    /// The reason why preemption does not help either.
+    /// The reason why preemption cannot make room for the pod either.
     pub preemption: Option<String>,
 }
 
 impl Unschedulable {
-    /// Upstream's message: `0/3 nodes are available: 1 Insufficient cpu, 2 ….` `note` goes
-    /// between the reasons and the result of preemption.
+    /// Builds the message that Kubernetes shows for an unschedulable pod, such as
+    /// `0/3 nodes are available: 1 Insufficient cpu, 2 ….`
+    ///
+    /// The text `note` is inserted between the reasons and the result of the preemption.
     pub(crate) fn message_with_note(&self, note: &str) -> String {
         let reasons = match &self.problem {
             Some(problem) => format!("0/{} nodes are available: {problem}.", self.nodes),
@@ -57,8 +70,8 @@ impl std::fmt::Display for Unschedulable {
     }
 }
 
-/// Upstream's sentence about `nodes` that are all refused, with the number of nodes
-/// by reason.
+/// Builds Kubernetes' sentence `0/N nodes are available: …`, where N is `node_count`. Each item of
+/// `reasons` is a reason, with the number of nodes to which the reason applies.
 pub(crate) fn no_nodes_available_message<'a>(
     node_count: usize,
     reasons: impl IntoIterator<Item = (impl ToString, &'a usize)>,
@@ -75,34 +88,36 @@ pub(crate) fn no_nodes_available_message<'a>(
     format!("0/{node_count} nodes are available: {}.", phrases.join(", "))
 }
 
-/// The chosen node, and what it was compared with.
+/// The node that was chosen for a pod, with the details that explain the choice.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Placement {
-    /// The chosen node.
+    /// The name of the chosen node.
     pub node: String,
-    /// Number of all nodes.
+    /// The number of nodes in the cluster.
     pub nodes: usize,
-    /// Number of nodes that were found to fit.
+    /// The number of checked nodes on which the pod fits.
     pub fitting: usize,
-    /// Whether the search ended because enough nodes fit.
+    /// Whether the search stopped because it had found enough nodes on which the pod fits.
     pub ended_early: bool,
-    /// The best nodes in order, the chosen one first.
+    /// The nodes with the highest scores, best first. The first entry is the chosen node.
     pub ranking: Vec<Ranked>,
 }
 
-/// A node with its points.
+/// One node in the ranking of a [`Placement`], with the node's score.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Ranked {
-    /// Its name.
+    /// The node's name.
     pub node: String,
-    /// Weighted sum of its points.
+    /// The node's score, which is the weighted sum of its `points`.
     pub score: i64,
-    /// Points of each of the [`RULES`].
+    /// The points that each of the [`RULES`] gave to the node, in the order of the rules.
     pub points: [i64; RULES.len()],
 }
 
-/// Decides for pods, and keeps assessments of the nodes for later pods that ask
-/// alike.
+/// Chooses nodes for pods.
+///
+/// An *assessment* contains the results of checking the nodes for one pod. The placer caches recent
+/// assessments, and reuses them for later pods with the same requirements, such as other replicas.
 #[derive(Debug, Default)]
 pub struct Placer {
     /// The cached assessments. The most recently used assessment comes first.
@@ -113,8 +128,10 @@ pub struct Placer {
 }
 
 impl Placer {
-    /// Picks a node for `pod`, or returns the reasons why none fits. If the
-    /// `nominated` node fits, it is taken: room was made for the pod there.
+    /// Chooses a node for `pod`, or returns the reasons why no node fits.
+    ///
+    /// `nominated` is the node on which a preemption has made room for the pod. If the pod fits on
+    /// that node, no other node is considered.
     pub fn place(
         &mut self,
         pod: &Arc<PodInfo>,
@@ -158,7 +175,7 @@ impl Placer {
         })
     }
 
-    /// The assessment for `pod`, up to date.
+    /// Returns an up-to-date assessment of the nodes for `pod`.
     pub(crate) fn assessment_for(
         &mut self,
         pod: &Arc<PodInfo>,
@@ -168,7 +185,8 @@ impl Placer {
     }
 }
 
-/// Brings the assessment for `pod` to the front of the `known` ones.
+/// Returns an up-to-date assessment of the nodes for `pod`. The assessment is taken from `cache` if
+/// possible, and is created otherwise.
 fn find_or_create_assessment<'a>(
     cache: &'a mut VecDeque<Assessment>,
     pod: &Arc<PodInfo>,
@@ -188,7 +206,8 @@ fn find_or_create_assessment<'a>(
     &mut cache[0]
 }
 
-/// The rules of one pod, applied to nodes by their indexes.
+/// One search for the best node for one pod. The methods refer to each node by its index in the
+/// cluster's list of nodes.
 struct NodeSearch<'a> {
     /// The cached results of checking the nodes for the pod.
     assessment: &'a Assessment,
@@ -329,7 +348,10 @@ struct ScoredNode {
     points: [i64; RULES.len()],
 }
 
-/// Counts refusals. Neighbours often have the same one.
+/// Counts how many nodes refuse a pod for each reason.
+///
+/// Consecutive nodes often have the same refusal. Such a series is counted separately, which saves
+/// a lookup in the map for each node.
 #[derive(Default)]
 struct RefusalCounter {
     /// The number of nodes for each refusal, without the nodes of `current_series`.
@@ -366,7 +388,8 @@ impl RefusalCounter {
     }
 }
 
-/// Picks a node for `pod` as [`Placer::place`] does, without keeping anything.
+/// Chooses a node for `pod` as [`Placer::place`] does, and returns the node's name. This function
+/// caches nothing for later pods.
 pub fn place(pod: &PodInfo, cluster: &Cluster) -> Result<String, Unschedulable> {
     let pod = Arc::new(pod.clone());
     let placement = Placer::default().place(&pod, None, cluster)?;
@@ -381,7 +404,8 @@ mod tests {
     use crate::sampling::ENOUGH_FITTING_NODES;
     use crate::testing::{cluster, node, pod, spec_requesting_cpu};
 
-    /// A cluster of 2,000 nodes, of which one has the patch `special_patch`.
+    /// Builds a cluster of 2,000 nodes. The node `n1234` gets `special_patch`, and all other nodes
+    /// get `common_patch`.
     fn large_cluster(common_patch: &Value, special_patch: Value) -> Cluster {
         let mut cluster = Cluster::default();
         for number in 0..2000 {
@@ -391,7 +415,7 @@ mod tests {
         cluster
     }
 
-    /// The nodes of 20 pods with this spec.
+    /// Places 20 pods with this `spec` one after another, and returns their placements.
     fn place_twenty_pods(spec: &Value, mut cluster: Cluster) -> Vec<Placement> {
         let mut placer = Placer::default();
         let place = |number| {

@@ -1,4 +1,9 @@
-//! A pod, reduced to the data that scheduling needs.
+//! A pod, reduced to the data that the scheduler needs.
+//!
+//! The scheduler keeps every unfinished pod of the cluster in memory. Complete Pod objects would
+//! take too much memory, and their fields would have to be parsed again for every node. So
+//! [`PodInfo`] contains only the fields that affect placement, in a form that is quick to check.
+//! [`SharedSpecs`] saves more memory, because it lets replicas share one copy of their spec.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Weak};
@@ -12,56 +17,61 @@ use skiff_api::pod;
 use crate::affinity::{Term, Terms};
 use crate::resources::Resources;
 
-/// Condition of a pod that is about to be deleted for a disruption.
+/// The type of the condition that marks a pod which is about to be deleted because of a disruption,
+/// such as a preemption.
 pub(crate) const DISRUPTION_TARGET: &str = "DisruptionTarget";
-/// Reason of that condition for victims of a preemption.
+/// The reason in the condition `DisruptionTarget` of a pod that the scheduler preempts.
 pub(crate) const PREEMPTED: &str = "PreemptionByScheduler";
 
-/// Kinds whose pods are spread by default.
+/// The kinds of owners whose pods the scheduler spreads over the nodes by default.
 const SPREAD_OWNER_KINDS: [&str; 3] = ["ReplicaSet", "ReplicationController", "StatefulSet"];
 
-/// Labels of an object.
+/// The labels of an object, as a map from key to value.
 pub type Labels = BTreeMap<String, String>;
 
-/// A pod, reduced to the data that scheduling needs.
+/// A pod, reduced to the data that the scheduler needs.
 #[derive(Debug, Clone, PartialEq)]
 pub struct PodInfo {
-    /// `metadata.uid`.
+    /// The pod's `metadata.uid`.
     pub uid: String,
-    /// `metadata.namespace`.
+    /// The pod's `metadata.namespace`.
     pub namespace: String,
-    /// `metadata.name`.
+    /// The pod's `metadata.name`.
     pub name: String,
-    /// `metadata.generation`.
+    /// The pod's `metadata.generation`.
     pub generation: Option<i64>,
-    /// `metadata.labels`.
+    /// The pod's `metadata.labels`.
     pub labels: Labels,
-    /// Uid of the controlling owner, if it is of a kind whose pods are spread.
+    /// The UID of the pod's controlling owner, if the owner is a ReplicaSet, ReplicationController
+    /// or StatefulSet. The pods of such an owner are spread over the nodes by default.
     pub owner: Option<String>,
-    /// `spec.priority`; higher priorities are scheduled first.
+    /// The pod's `spec.priority`. Pods with a higher priority are scheduled first.
     pub priority: i32,
-    /// Resource requests.
+    /// The total resources that the pod requests.
     pub requests: Resources,
-    /// Node that it is bound or assigned to.
+    /// The name of the node to which the pod is bound, or on which the pod is assumed.
     pub node: Option<String>,
-    /// Whether it has a deletion timestamp. It still uses resources.
+    /// Whether the pod has a deletion timestamp. A terminating pod still uses the resources of its
+    /// node.
     pub terminating: bool,
-    /// Whether it is being preempted: condition `DisruptionTarget` with the
-    /// reason `PreemptionByScheduler`.
+    /// Whether the pod is the victim of a preemption. Such a pod has the condition
+    /// `DisruptionTarget` with the reason `PreemptionByScheduler`.
     pub preempted: bool,
-    /// Whether it may preempt others (`spec.preemptionPolicy`).
+    /// Whether the pod's `spec.preemptionPolicy` allows the pod to preempt other pods.
     pub may_preempt: bool,
-    /// `status.startTime` in seconds. A pod that has not started counts as the
-    /// youngest.
+    /// The pod's `status.startTime`, in seconds since the Unix epoch. A pod that has not started
+    /// has the value `i64::MAX`, so that it counts as the youngest pod.
     pub started: i64,
-    /// The parts of its spec that scheduling reads.
+    /// The parts of the pod's spec that the scheduler reads.
     pub spec: Arc<PodSpec>,
-    /// Its affinity to other pods, compiled; `None` if it has none.
+    /// The pod's affinity and anti-affinity to other pods, with parsed selectors. The value is
+    /// `None` if the pod has no such terms.
     pub terms: Option<Arc<Terms>>,
 }
 
 impl PodInfo {
-    /// Converts a pod from the API; `None` if it has no uid or spec.
+    /// Copies the data that the scheduler needs from a Pod object. Returns `None` if the pod has no
+    /// UID or no spec.
     pub fn of(pod: &Pod) -> Option<Self> {
         let spec = pod.spec.as_ref()?;
         let meta = &pod.metadata;
@@ -91,8 +101,10 @@ impl PodInfo {
         })
     }
 
-    /// Whether both pods get the same result in any cluster, apart from their
-    /// labels. Always false for pods with claims.
+    /// Returns `true` if the scheduler would make the same decision for both pods in any cluster,
+    /// provided that their labels make no difference. This function does not compare the labels.
+    ///
+    /// The result is always `false` for pods with claims.
     pub(crate) fn has_same_requirements(&self, other: &Self) -> bool {
         self.namespace == other.namespace
             && self.owner == other.owner
@@ -104,7 +116,8 @@ impl PodInfo {
             && (Arc::ptr_eq(&self.spec, &other.spec) || self.spec == other.spec)
     }
 
-    /// Required anti-affinity, which other pods must respect.
+    /// Returns the terms of the pod's required anti-affinity. Pods that are placed later must
+    /// respect these terms too.
     pub(crate) fn required_anti_affinity(&self) -> &[Term] {
         match &self.terms {
             Some(terms) => &terms.apart,
@@ -112,8 +125,8 @@ impl PodInfo {
         }
     }
 
-    /// Terms by which it attracts or repels new pods, with their weights. Required affinity has
-    /// the lowest weight.
+    /// Returns the affinity terms with which this pod attracts or repels new pods, each with its
+    /// weight. A term of the pod's required affinity counts with the weight 1.
     pub(crate) fn weighted_affinity_terms(&self) -> impl Iterator<Item = (&Term, i64)> {
         self.terms.iter().flat_map(|terms| {
             let preferred = terms.preferred.iter().map(|(term, weight)| (term, *weight));
@@ -122,7 +135,8 @@ impl PodInfo {
         })
     }
 
-    /// CPU and memory with which it is scored.
+    /// Returns the CPU (in millicores) and the memory (in bytes) that the pod counts as using when
+    /// nodes are scored. A container without a request counts with a default amount.
     pub(crate) fn requests_for_scoring(&self) -> (i64, i64) {
         // If every container has both requests, no default applies. The pod's total can then be
         // used, which saves parsing the amounts again for every node.
@@ -140,6 +154,8 @@ impl PodInfo {
     }
 }
 
+/// Returns the owner reference that has `controller: true`, such as the reference to the pod's
+/// ReplicaSet.
 pub(crate) fn controlling_owner(pod: &Pod) -> Option<&OwnerReference> {
     let mut owners = pod.metadata.owner_references.iter().flatten();
     owners.find(|owner| owner.controller == Some(true))
@@ -158,8 +174,8 @@ fn requests_cpu_and_memory(container: &Container) -> bool {
     requests.contains_key("cpu") && requests.contains_key("memory")
 }
 
-/// Copies the parts of a spec that scheduling reads. Commands, environments and
-/// volumes without a claim would take most of the scheduler's memory.
+/// Copies the parts of a pod's spec that the scheduler reads. Commands, environment variables and
+/// volumes without a claim are left out, because they would take most of the scheduler's memory.
 fn spec_for_placement(spec: &PodSpec) -> PodSpec {
     let containers = spec.containers.iter().map(container_for_placement).collect();
     let init_containers = spec
@@ -219,7 +235,7 @@ fn copy_only_requests(resources: &ResourceRequirements) -> ResourceRequirements 
     ResourceRequirements { requests: resources.requests.clone(), ..ResourceRequirements::default() }
 }
 
-/// Shares equal specs between the pods of an owner, to save memory.
+/// Lets the pods of one owner share a single copy of their spec, to save memory.
 #[derive(Debug, Default)]
 pub(crate) struct SharedSpecs {
     /// The most recent spec of each group of pods. The key is the UID of the pods' owner, or the

@@ -1,31 +1,41 @@
-//! Scheduling queue: pods that wait for a node, in upstream's three queues.
+//! The scheduling queue, which decides which pending pod is scheduled next.
 //!
-//! | state | the pod | leaves the state |
+//! Important pods must be scheduled first. A pod that fits on no node must be tried again later,
+//! but not so often that it delays the other pods. As in Kubernetes, a waiting pod is therefore
+//! *active*, *unschedulable* or in *back-off*. While the scheduler works on a pod, the pod is *in
+//! flight*.
+//!
+//! | State | Meaning | The pod leaves this state |
 //! |---|---|---|
-//! | active | waits for its turn, by priority and then by arrival | when it is popped |
-//! | in flight | is being scheduled, or is assumed | when that fails, or its binding is seen |
-//! | unschedulable | fits no node | after a change that could help ([`QueueingHint`]), its own change, or [`RETRY_AFTER`] |
-//! | back-off | waits for a delay that doubles with each attempt | when the delay ends |
+//! | active | The pod is ready for an attempt. Active pods are sorted by priority, and then by arrival. | when the scheduler takes the pod |
+//! | in flight | The pod is being scheduled, or is assumed. | when the attempt fails, or the watch shows the binding |
+//! | unschedulable | No node fits the pod. | after a change that could help ([`QueueingHint`]), after a change to the pod itself, or after [`RETRY_AFTER`] |
+//! | back-off | The pod waits for a delay that doubles with each attempt. | when the delay is over |
 //!
 //! Invariants:
 //!
-//! - Each pod has one [`State`], which alone decides the indexes that list it. Its sort key changes
-//!   only while no index lists it.
-//! - A pod stays in the queue until the watch shows that it needs no node from this scheduler. So
-//!   its attempts are still counted when a binding fails.
-//! - Every unschedulable or backing-off pod has a timer. A lost event therefore delays a pod by at
-//!   most [`RETRY_AFTER`]. An empty queue has no timer.
-//! - A pod that was unschedulable queues behind the active pods of its priority, so pods that fit
-//!   nowhere do not starve the others.
-//! - The queue reads no clock and does no I/O. Callers pass the time.
+//! - Each pod has one [`State`], and this state alone decides which indexes list the pod. A pod's
+//!   sort key changes only while no index lists the pod.
+//! - A pod remains in the queue until the watch shows that the pod needs no node from this
+//!   scheduler. So the queue still knows the pod's number of attempts when a binding fails.
+//! - Every pod that is unschedulable or in back-off has a timer. A lost event therefore delays a
+//!   pod by at most [`RETRY_AFTER`]. An empty queue has no timer.
+//! - A pod that was unschedulable is queued behind the active pods of the same priority, so that
+//!   pods which fit nowhere do not starve the other pods.
+//! - The queue reads no clock and does no I/O. Callers pass the current time.
 //!
-//! A change that could help usually sends a pod to the back-off first: in a cluster with many
-//! short-lived pods, every change would otherwise retry all unschedulable pods. There are two
-//! exceptions. A change of nodes is rare, and activates the pod at once. And if only node-local
-//! rules refused the pod, the changed nodes show cheaply whether another attempt can succeed.
-//! Upstream's first back-off is a second, which it cuts short while no other pod waits.
+//! After a change that could help, an unschedulable pod usually waits for its back-off first.
+//! Otherwise, a cluster with many short-lived pods would retry all unschedulable pods after every
+//! change. In two cases, the pod becomes active at once:
 //!
-//! A nominated pod waits here like any other. [`crate::cluster::Cluster`] keeps its room.
+//! - A node has changed, which is rare.
+//! - Only node-local rules refused the pod, and a cheap check of the changed nodes shows that
+//!   another attempt can succeed.
+//!
+//! In Kubernetes, the first back-off is one second, but it is cut short while no other pod waits.
+//!
+//! A nominated pod waits in this queue like any other pod. [`crate::cluster::Cluster`] reserves the
+//! room for it.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -37,16 +47,17 @@ use skiff_clock::after;
 use crate::changes::Changes;
 use crate::cluster::PodInfo;
 
-/// First delay after a failed binding.
+/// The back-off after a pod's first failed binding or lost nomination.
 const FIRST_FAILURE_BACKOFF: Duration = Duration::from_millis(200);
-/// First back-off after a refusal.
+/// The back-off after the first attempt in which no node fits a pod.
 const FIRST_REFUSAL_BACKOFF: Duration = Duration::from_millis(100);
-/// Maximum delay and back-off.
+/// The longest back-off, both after a failed binding and after an attempt in which no node fits.
 const MAX_BACKOFF: Duration = Duration::from_secs(10);
-/// Time after which an unschedulable pod is tried again without any change.
+/// The time after which an unschedulable pod is tried again, even if nothing has changed.
 const RETRY_AFTER: Duration = Duration::from_secs(300);
 
-/// Higher priority first, then in order of arrival.
+/// A pod's position in the queue. Pods with a higher priority come first, and pods with the same
+/// priority are sorted by their arrival.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct SortKey {
     /// The pod's priority. It is reversed so that the highest priority is the smallest key.
@@ -89,45 +100,50 @@ struct QueuedPod {
     was_reported: bool,
 }
 
-/// State of a pod in the queue.
+/// The state of a pod in the scheduling queue.
 #[derive(Debug, Clone, Copy, PartialEq)]
 enum State {
+    /// The pod is ready for its next scheduling attempt.
     Active,
-    /// Taken by the scheduler, until the attempt fails or the watch shows the binding. No index
-    /// lists it.
+    /// The scheduler has taken the pod from the queue. This state lasts until the attempt fails or
+    /// the watch shows the binding. No index lists a pod in this state.
     InFlight,
-    /// No node fits. It becomes active at `due`, or after a change that matches `hint`, but then
-    /// usually not before `backoff_until`.
+    /// No node fits the pod, so the pod waits for a change in the cluster.
     Unschedulable {
+        /// The time at which the pod becomes active, even if nothing has changed.
         due: Instant,
+        /// The end of the pod's back-off. Even after a helpful change, the pod usually waits until
+        /// this time.
         backoff_until: Instant,
+        /// The changes in the cluster that may make the pod schedulable.
         hint: QueueingHint,
     },
-    /// It becomes active at that time. Changes in the cluster do not shorten the wait.
+    /// The pod becomes active at the given time. Changes in the cluster do not shorten the wait.
     Backoff(Instant),
 }
 
-/// Changes that may make an unschedulable pod schedulable.
+/// Tells the queue which changes in the cluster may make an unschedulable pod schedulable.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(crate) struct QueueingHint {
+    /// The kinds of changes after which the pod should be tried again.
     pub(crate) changes: Changes,
-    /// Whether each node alone refused the pod, so that a changed node alone shows
-    /// if the pod now fits.
+    /// Whether only node-local rules refused the pod. If so, a check of the changed nodes is enough
+    /// to find out whether the pod may fit now.
     pub(crate) is_node_local: bool,
 }
 
-/// Kind of report of a refusal.
+/// Distinguishes the first report that a pod is unschedulable from the later reports.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ReportKind {
-    /// The first report for the pod.
+    /// The first report that the pod is unschedulable. It sets the condition's transition time.
     First,
-    /// A later report, which changes only the message.
+    /// A later report for the same pod. It changes only the condition's message.
     Again,
 }
 
 impl Queue {
-    /// Adds a pod as active. A known pod that has changed is replaced, and becomes active unless
-    /// it backs off.
+    /// Adds a new pod to the queue as an active pod, or replaces a pod that is already in the
+    /// queue. A pod that has changed becomes active, unless it is in back-off.
     pub(crate) fn upsert(&mut self, pod: Arc<PodInfo>) {
         let Some(queued) = self.pods.get(&pod.uid) else {
             self.add_new_pod(pod);
@@ -171,21 +187,23 @@ impl Queue {
         self.pods.insert(uid, queued);
     }
 
-    /// Notes that the pod's status already shows that it has no node.
+    /// Records that the pod's status already shows that the pod is unschedulable.
     pub(crate) fn mark_reported(&mut self, uid: &str) {
         if let Some(queued) = self.pods.get_mut(uid) {
             queued.was_reported = true;
         }
     }
 
-    /// Replaces a pod that is in flight, in case it needs another attempt.
+    /// Stores the newest version of a pod that is in flight, without changing the pod's state. If
+    /// the binding fails, the next attempt uses this version.
     pub(crate) fn update_in_flight_pod(&mut self, pod: Arc<PodInfo>) {
         if let Some(queued) = self.pods.get_mut(&pod.uid) {
             queued.pod = pod;
         }
     }
 
-    /// Notes that a report was not written, so that the next attempt repeats it.
+    /// Forgets the pod's last report because it could not be written. The next attempt then reports
+    /// the reason again.
     pub(crate) fn forget_report(&mut self, uid: &str) {
         if let Some(queued) = self.pods.get_mut(uid) {
             queued.last_message = None;
@@ -193,17 +211,20 @@ impl Queue {
         }
     }
 
-    /// Removes a pod that has a node or is deleted.
+    /// Removes a pod that no longer needs a node, for example because the pod is bound or deleted.
     pub(crate) fn remove(&mut self, uid: &str) {
+        // No index lists a pod that is in flight, so this call removes the pod from all indexes.
         self.set_state(uid, State::InFlight);
         self.pods.remove(uid);
     }
 
+    /// Returns `true` if at least one pod is ready for a scheduling attempt.
     pub(crate) fn has_active_pods(&self) -> bool {
         !self.active.is_empty()
     }
 
-    /// Takes the first active pod, which is in flight from now on.
+    /// Takes the first active pod for a scheduling attempt. The pod remains in the queue, in the
+    /// state "in flight".
     pub(crate) fn pop(&mut self) -> Option<Arc<PodInfo>> {
         let (_, uid) = self.active.pop_first()?;
         let queued = self.pods.get_mut(&uid)?;
@@ -211,7 +232,7 @@ impl Queue {
         Some(queued.pod.clone())
     }
 
-    /// Notes that no node fits the pod. It waits for a change that matches `hint`.
+    /// Records that no node fits the pod. The pod then waits for a change that matches `hint`.
     pub(crate) fn mark_unschedulable(&mut self, uid: &str, hint: QueueingHint, now: Instant) {
         let Some(queued) = self.pods.get_mut(uid) else { return };
 
@@ -223,8 +244,10 @@ impl Queue {
         self.set_state(uid, State::Unschedulable { due, backoff_until, hint });
     }
 
-    /// Moves the unschedulable pods that these changes may help to the active or the back-off
-    /// queue. `fits` tells whether a pod may now run on one of the changed nodes.
+    /// Finds the unschedulable pods that `changes` may help, and makes each of them active or puts
+    /// it into back-off.
+    ///
+    /// `may_fit` returns `true` if a pod may now run on one of the changed nodes.
     pub(crate) fn requeue_after_changes(
         &mut self,
         changes: Changes,
@@ -282,7 +305,8 @@ impl Queue {
         }
     }
 
-    /// Delays a pod whose binding or nomination failed, twice as long each time.
+    /// Puts a pod into back-off because its binding failed or its nomination was lost. The delay
+    /// doubles with each failure.
     pub(crate) fn back_off(&mut self, pod: Arc<PodInfo>, now: Instant) {
         let uid = pod.uid.clone();
         if !self.pods.contains_key(&uid) {
@@ -295,7 +319,8 @@ impl Queue {
         self.set_state(&uid, State::Backoff(after(now, backoff)));
     }
 
-    /// Activates the pods whose timers have expired, and returns the time of the next timer.
+    /// Activates the pods whose timers have expired. Returns the time at which the next timer
+    /// expires, or `None` if no timer is left.
     pub(crate) fn activate_due_pods(&mut self, now: Instant) -> Option<Instant> {
         while let Some((due, uid)) = self.timers.first().cloned() {
             if due > now {
@@ -306,8 +331,11 @@ impl Queue {
         None
     }
 
-    /// Notes that `message` is reported for the pod; `None` if it is the same
-    /// as the last one.
+    /// Records that `message` is about to be reported for the pod, and returns whether this is the
+    /// pod's first report.
+    ///
+    /// Returns `None` if nothing needs to be reported, because the message equals the last message
+    /// or the pod is not in the queue.
     pub(crate) fn record_report(&mut self, uid: &str, message: &str) -> Option<ReportKind> {
         let queued = self.pods.get_mut(uid)?;
         if queued.last_message.as_deref() == Some(message) {
@@ -320,14 +348,15 @@ impl Queue {
         Some(kind)
     }
 
-    /// The number of pods in each of upstream's queues, with the queue's name.
+    /// Returns the number of pods that are active, in back-off and unschedulable. Each number comes
+    /// with the name that Kubernetes' metrics use for this part of the queue.
     pub(crate) fn pod_counts_by_state(&self) -> [(&'static str, usize); 3] {
         let unschedulable = self.unschedulable.len();
         let backoff = self.timers.len().saturating_sub(unschedulable);
         [("active", self.active.len()), ("backoff", backoff), ("unschedulable", unschedulable)]
     }
 
-    /// The pod with this uid, if it waits.
+    /// Returns the pod with this UID, if the pod is in the queue in any state.
     pub(crate) fn get(&self, uid: &str) -> Option<&Arc<PodInfo>> {
         self.pods.get(uid).map(|queued| &queued.pod)
     }
@@ -337,19 +366,19 @@ impl Queue {
         self.get(uid).is_some()
     }
 
-    /// The refusal that was last reported for a pod.
+    /// Returns the last reported message about why the pod with this UID has no node.
     pub(crate) fn last_reported_message(&self, uid: &str) -> Option<&str> {
         self.pods.get(uid)?.last_message.as_deref()
     }
 
-    /// Makes a pod active at once, unless it is in flight.
+    /// Makes the pod with this UID active at once, unless the pod is in flight.
     pub(crate) fn activate(&mut self, uid: &str) {
         if self.pods.get(uid).is_some_and(|queued| queued.state != State::InFlight) {
             self.set_state(uid, State::Active);
         }
     }
 
-    /// Changes the state of a pod, and keeps the indexes in step.
+    /// Changes the state of a pod, and moves the pod to the indexes that belong to the new state.
     fn set_state(&mut self, uid: &str, new_state: State) {
         let Some(queued) = self.pods.get_mut(uid) else { return };
 
@@ -392,7 +421,7 @@ impl Queue {
     }
 }
 
-/// Doubles `first` for each earlier attempt, up to the maximum.
+/// Returns `first_backoff`, doubled once for each earlier attempt, but at most [`MAX_BACKOFF`].
 fn exponential_backoff(first_backoff: Duration, earlier_attempts: u32) -> Duration {
     // Limit the exponent so that the shift cannot overflow.
     let factor = 1 << earlier_attempts.min(10);
@@ -410,7 +439,8 @@ mod tests {
         Arc::new(PodInfo { priority, ..pod(name, json!({})) })
     }
 
-    /// Takes all active pods and marks them as unschedulable.
+    /// Takes all active pods from the queue, and marks them as unschedulable. Returns the names of
+    /// the pods in the order in which they were taken.
     fn refuse_all_active_pods(queue: &mut Queue, changes: Changes, now: Instant) -> Vec<String> {
         let taken: Vec<_> = std::iter::from_fn(|| queue.pop()).collect();
         let hint = QueueingHint { changes, is_node_local: false };
@@ -553,7 +583,8 @@ mod tests {
         assert_eq!(queue.record_report("a", "no room"), None);
         assert_eq!(queue.record_report("a", "no room on 2"), Some(ReportKind::Again));
         assert_eq!(queue.record_report("gone", "no room"), None);
-        // An earlier scheduler has reported it.
+        // The status of pod "b" shows that an earlier scheduler has already reported the pod as
+        // unschedulable.
         queue.upsert(pod_with_priority("b", 0));
         queue.mark_reported("b");
         assert_eq!(queue.record_report("b", "no room"), Some(ReportKind::Again));

@@ -1,6 +1,7 @@
-//! ResourceClaims and their templates: a pod waits until those that it names exist.
+//! Tracks which ResourceClaims and ResourceClaimTemplates exist. A pod remains pending until all
+//! claims and templates that it refers to exist.
 //!
-//! Left out: allocating devices.
+//! Left out: the scheduler does not allocate devices for the claims.
 
 use std::collections::HashSet;
 
@@ -10,6 +11,7 @@ use skiff_client::{Change, Key};
 use crate::pod_info::PodInfo;
 use crate::volumes::ClaimError;
 
+/// The names of all ResourceClaims and ResourceClaimTemplates in the cluster.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct ResourceClaims {
     pub(crate) claims: ExistingNames,
@@ -17,7 +19,8 @@ pub(crate) struct ResourceClaims {
 }
 
 impl ResourceClaims {
-    /// Names the first claim or template of the pod that does not exist.
+    /// Checks that all ResourceClaims and templates that `pod` refers to exist. The error reports
+    /// the first missing object.
     pub(crate) fn check_all_exist(&self, pod: &PodInfo) -> Result<(), ClaimError> {
         for claim in pod.spec.resource_claims.iter().flatten() {
             let references = [
@@ -36,12 +39,14 @@ impl ResourceClaims {
     }
 }
 
-/// The existing objects of one kind. Only pods with claims wait for their list.
+/// The namespaces and names of all existing objects of one kind. The scheduler does not wait until
+/// these objects are listed, so an incomplete list delays only pods that have ResourceClaims.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct ExistingNames(HashSet<Key>);
 
 impl ExistingNames {
-    /// Returns whether a name is new.
+    /// Applies a change from the watch. Returns `true` if the change adds an object that was not
+    /// known before.
     pub(crate) fn apply(&mut self, change: Change<impl Resource>) -> bool {
         match change {
             Change::Put(object) => return self.0.insert(Key::of(object.meta())),

@@ -1,14 +1,15 @@
-//! Amounts of resources, and the requests of pods.
+//! Calculates with amounts of resources (such as CPU and memory), and finds the total request of a
+//! pod.
 //!
-//! A pod requests the larger of two amounts: the sum of its containers, and the
-//! peak of its init containers. A restartable init container (a sidecar) keeps
-//! running beside everything that starts after it. Overhead is added.
-//! (Kubernetes documentation, "Sidecar containers", section on resource
-//! sharing.)
+//! A pod requests the larger of two amounts: the sum of its containers' requests, and the highest
+//! request at any time while its init containers run. A restartable init container (a sidecar)
+//! keeps running, so its request is added to that of every container that starts later. Finally,
+//! the pod's overhead is added. See "Sidecar containers" in the Kubernetes documentation, in the
+//! section on resource sharing.
 //!
-//! During a resize a container counts with the larger of its current and its
-//! requested resources. A resize that is infeasible on its node does not count
-//! ("Resize CPU and Memory Resources assigned to Containers", on scheduling).
+//! While a container is being resized, the larger of its current and its requested resources
+//! counts. A resize that is infeasible on the pod's node does not count. See "Resize CPU and Memory
+//! Resources assigned to Containers" in the Kubernetes documentation, in the section on scheduling.
 
 use std::collections::BTreeMap;
 
@@ -17,28 +18,31 @@ use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use skiff_api::conditions;
 use skiff_api::quantity;
 
-/// CPU with which a container without a request is scored, so that many such
-/// pods do not count as free (upstream's `DefaultMilliCPURequest`).
+/// The CPU that scoring assumes for a container without a CPU request. Otherwise, a node with many
+/// such containers would look empty. Kubernetes calls this value `DefaultMilliCPURequest`.
 pub const UNREQUESTED_CPU_MILLI: i64 = 100;
-/// The same for memory (upstream's `DefaultMemoryRequest`).
+/// The memory that scoring assumes for a container without a memory request. Kubernetes calls this
+/// value `DefaultMemoryRequest`.
 pub const UNREQUESTED_MEMORY_BYTES: i64 = 200 * 1024 * 1024;
 
-/// Amounts by resource.
+/// An amount of each resource, such as the requests of a pod or the allocatable resources of a
+/// node.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Resources {
-    /// Thousandths of a core.
+    /// The amount of CPU, in thousandths of a core.
     pub cpu_milli: i64,
     /// Bytes of memory.
     pub memory_bytes: i64,
-    /// Bytes of local storage.
+    /// The amount of ephemeral storage, in bytes.
     pub storage_bytes: i64,
-    /// Everything else by name: huge pages and extended resources.
+    /// The amounts of all other resources by name. These are huge pages and extended resources,
+    /// such as GPUs.
     pub extended: BTreeMap<String, i64>,
 }
 
 impl Resources {
-    /// Converts a Kubernetes resource list. Invalid amounts count as zero: the
-    /// API server refuses them.
+    /// Converts a Kubernetes resource list, such as a container's `requests`. An invalid amount
+    /// counts as zero. Such amounts are not expected, because the API server rejects them.
     pub fn from_list(list: &BTreeMap<String, Quantity>) -> Self {
         let mut resources = Self::default();
         for (name, amount) in list {
@@ -55,13 +59,15 @@ impl Resources {
         resources
     }
 
-    /// Requests of a pod with this `spec` and `status`.
+    /// Returns the total requests of a pod with this `spec` and `status`. The status matters while
+    /// the pod is being resized.
     pub fn requested_by(spec: &PodSpec, status: Option<&PodStatus>) -> Self {
         let allocated = AllocatedResources::from_pod_status(status);
         Self::total_for_pod(spec, |container| allocated.effective_requests(container))
     }
 
-    /// Requests with which a pod is scored: containers without a request have a default one.
+    /// Returns the CPU and memory requests that scoring uses for a pod. A container without a
+    /// request counts with a default request.
     pub(crate) fn requests_with_defaults(spec: &PodSpec) -> Self {
         Self::total_for_pod(spec, |container| {
             let request = |name: &str| container.resources.as_ref()?.requests.as_ref()?.get(name);
@@ -109,7 +115,8 @@ impl Resources {
         total
     }
 
-    /// Replaces the containers' requests by pod-level ones, where given.
+    /// Replaces the total of the containers' requests with the pod-level request
+    /// (`spec.resources`), for each resource that has a pod-level request.
     fn override_with_pod_level(&mut self, requests: Option<&BTreeMap<String, Quantity>>) {
         for (name, amount) in requests.into_iter().flatten() {
             match name.as_str() {
@@ -122,7 +129,7 @@ impl Resources {
         }
     }
 
-    /// Adds `other` to the amounts.
+    /// Adds each amount in `other` to the amount of the same resource in `self`.
     pub fn add(&mut self, other: &Self) {
         self.cpu_milli = self.cpu_milli.saturating_add(other.cpu_milli);
         self.memory_bytes = self.memory_bytes.saturating_add(other.memory_bytes);
@@ -133,7 +140,7 @@ impl Resources {
         }
     }
 
-    /// Subtracts `other` from the amounts.
+    /// Subtracts each amount in `other` from the amount of the same resource in `self`.
     pub fn subtract(&mut self, other: &Self) {
         self.cpu_milli -= other.cpu_milli;
         self.memory_bytes -= other.memory_bytes;
@@ -143,7 +150,7 @@ impl Resources {
         }
     }
 
-    /// Raises each amount to at least that of `other`.
+    /// Sets the amount of each resource to the larger of its amounts in `self` and in `other`.
     fn raise_to_at_least(&mut self, other: &Self) {
         self.cpu_milli = self.cpu_milli.max(other.cpu_milli);
         self.memory_bytes = self.memory_bytes.max(other.memory_bytes);
@@ -155,10 +162,10 @@ impl Resources {
     }
 }
 
-/// Resources that a pod's node has allocated to its containers.
+/// Reads from a pod's status which resources the node has allocated to the pod's containers.
 struct AllocatedResources<'a> {
     status: Option<&'a PodStatus>,
-    /// Whether the node can never provide the requests of the spec.
+    /// Whether a resize is pending that the node can never provide (reason `Infeasible`).
     is_resize_infeasible: bool,
 }
 
@@ -179,6 +186,8 @@ impl<'a> AllocatedResources<'a> {
         statuses.find(|container_status| container_status.name == name)
     }
 
+    /// Returns the resources that `container` occupies on its node. During a resize, this is the
+    /// larger of the desired and the current amount, unless the resize is infeasible.
     fn effective_requests(&self, container: &Container) -> Resources {
         let spec_requests =
             container.resources.as_ref().and_then(|resources| resources.requests.as_ref());
@@ -206,10 +215,12 @@ impl<'a> AllocatedResources<'a> {
     }
 }
 
+/// Converts a quantity into thousandths of a unit. An invalid quantity counts as zero.
 fn parse_milli_units(amount: &Quantity) -> i64 {
     amount.0.parse::<quantity::Quantity>().map_or(0, quantity::Quantity::millis)
 }
 
+/// Converts a quantity into whole units, such as bytes. An invalid quantity counts as zero.
 fn parse_whole_units(amount: &Quantity) -> i64 {
     amount.0.parse::<quantity::Quantity>().map_or(0, quantity::Quantity::units)
 }
@@ -306,7 +317,7 @@ mod tests {
         }
     }
 
-    /// Status of container `a` with these CPU amounts.
+    /// Returns the status of the container `a`, with its current CPU request and its allocated CPU.
     fn container_status(current: serde_json::Value, allocated: &str) -> serde_json::Value {
         let mut status = json!({"name": "a", "image": "", "imageID": "", "ready": true,
             "restartCount": 0, "allocatedResources": {"cpu": allocated}});

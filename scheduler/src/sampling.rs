@@ -1,13 +1,18 @@
-//! Sampling of nodes: the order and the end of a search.
+//! Decides which nodes a search checks, and in which order.
 //!
-//! In a large cluster a search ends when enough nodes fit, as upstream, and the next one
-//! begins elsewhere. It takes long steps, because nodes with neighbouring names are often in
-//! the same zone.
+//! In a cluster with thousands of nodes, checking every node for every pod is slow. So, as in
+//! Kubernetes, a search stops when it has found enough nodes on which the pod fits. The next search
+//! starts at another node, so that all nodes get pods.
+//!
+//! Nodes with similar names are often in the same zone. A search therefore moves through the sorted
+//! list of nodes in long steps, so that its sample covers all parts of the list.
 
-/// Number of fitting nodes that ends a search. Upstream takes as many of 5,000.
+/// A search stops when it has found this many nodes on which the pod fits. Kubernetes uses the same
+/// number in a cluster of 5,000 nodes.
 pub(crate) const ENOUGH_FITTING_NODES: usize = 500;
 
-/// The indexes of the nodes that a search looks at, each once.
+/// An iterator over the indexes of the nodes that a search checks. It returns each index at most
+/// once.
 pub(crate) struct Candidates {
     /// The length of the list of nodes. After the last index, the search continues at index 0.
     node_count: usize,

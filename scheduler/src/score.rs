@@ -1,7 +1,15 @@
-//! Scores nodes by preferences.
+//! Scores the nodes on which a pod fits, so that the scheduler can take the best node.
 //!
-//! Every rule gives 0 to [`MAX`] points per node; the weights are upstream's
-//! defaults. Points are integers, so that decisions are reproducible.
+//! A pod usually fits on many nodes, but some of them suit it better. For example, a node may have
+//! more free resources, already have the pod's image, or run fewer replicas of the same
+//! application.
+//!
+//! Each of the [`RULES`] gives a node between 0 and [`MAX`] points. The node's score is the
+//! weighted sum of these points, with the default weights of Kubernetes. Points are integers, so
+//! that decisions are reproducible.
+//!
+//! Scoring has two steps. First, the values of each node are measured (`RawScores`). Then
+//! `points_by_rule` compares the values of all fitting nodes, and converts them into points.
 
 use k8s_openapi::api::core::v1::PreferredSchedulingTerm;
 use skiff_api::placement::is_tolerated;
@@ -9,11 +17,14 @@ use skiff_api::placement::is_tolerated;
 use crate::cluster::{NodeInfo, PodInfo};
 use crate::images::ImageShares;
 
-/// Maximum points of one rule.
+/// The maximum number of points that one scoring rule gives to a node.
 pub const MAX: i64 = 100;
 
-/// The rules with their weights, by the names of upstream's plug-ins. The first
-/// three have points of their own; the others compare the nodes that fit.
+/// The scoring rules, each with the name of the corresponding plug-in in Kubernetes, and with its
+/// weight.
+///
+/// The first three rules compute a node's points from that node alone. The other rules compare the
+/// node with the other nodes on which the pod fits.
 pub const RULES: [(&str, i64); 7] = [
     ("NodeResourcesFit", 1),
     ("NodeResourcesBalancedAllocation", 1),
@@ -24,7 +35,7 @@ pub const RULES: [(&str, i64); 7] = [
     ("PodTopologySpread", 2),
 ];
 
-/// The part of a node's points that does not depend on other nodes.
+/// The values for scoring a node that do not depend on any other node.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct LocalScores {
     /// The points for the share of the node's CPU and memory that remains free with the pod.
@@ -53,26 +64,32 @@ impl LocalScores {
         }
     }
 
-    /// Whether the node has a taint with `PreferNoSchedule` that the pod does not tolerate.
+    /// Returns `true` if the node has a `PreferNoSchedule` taint that the pod does not tolerate.
     pub(crate) fn has_soft_taint(&self) -> bool {
         self.soft_taints > 0
     }
 }
 
-/// The values of a node that fits, before they are compared with those of the others.
+/// The measured values of one fitting node, before they are compared with the values of the other
+/// nodes and converted into points.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct RawScores {
+    /// The values that depend only on this node and its pods.
     pub(crate) local: LocalScores,
-    /// Weights of the preferred affinity between the pod and its neighbours; may be negative.
+    /// The total weight of the pod affinity terms between the new pod and the pods in the node's
+    /// topology domains. Anti-affinity counts as negative, so the total may be negative.
     pub(crate) affinity: i64,
-    /// Cost of the pods that the pod is spread from. `None` gives no points.
+    /// A cost that grows with the number of nearby pods from which the new pod should be spread. If
+    /// the value is `None`, the node gets no points for spreading.
     pub(crate) crowding: Option<i64>,
 }
 
-/// Points of all [`RULES`] for each of the nodes that fit.
+/// Converts the measured values of all fitting `nodes` into points. For each node, the iterator
+/// returns the points of all [`RULES`], in the order of the rules.
 ///
-/// Each rule has its own scale. Only pod affinity stretches any difference to the whole range:
-/// if spreading did, one sibling would cancel the strongest preference.
+/// Each rule has its own scale. Only pod affinity stretches even a small difference to the whole
+/// range of points. If spreading did the same, a single replica on a node would cancel the pod's
+/// strongest preference.
 pub(crate) fn points_by_rule(nodes: &[RawScores]) -> impl Iterator<Item = [i64; RULES.len()]> {
     // Four rules compare the nodes with each other, so first find the range of each value.
     let soft_taints = ValueRange::among(nodes, |node| Some(node.local.soft_taints.into()));
@@ -138,7 +155,8 @@ fn share_as_points(part: i64, whole: i64) -> Option<i64> {
     (MAX * part).checked_div(whole)
 }
 
-/// The weighted sum of the points.
+/// Returns a node's score: the sum of the `points` from all rules, each multiplied by the rule's
+/// weight.
 pub(crate) fn weighted_total(points: &[i64; RULES.len()]) -> i64 {
     let mut total = 0;
     for (&(_name, weight), &rule_points) in RULES.iter().zip(points) {
@@ -273,7 +291,8 @@ mod tests {
         PodInfo { owner: Some("set".into()), ..pod(name, spec) }
     }
 
-    /// The points of one rule for the nodes in the order of their names.
+    /// Returns the points that `rule` gives to each node for `pod`, in the order of the nodes'
+    /// names.
     fn points_from_rule(rule: &str, pod: PodInfo, cluster: &Cluster) -> Vec<i64> {
         let rule = RULES.iter().position(|(name, _)| *name == rule).unwrap();
         let mut ranking = Placer::default().place(&Arc::new(pod), None, cluster).unwrap().ranking;
@@ -294,7 +313,8 @@ mod tests {
         let big = json!({"containers": [{"name": "c", "image": "host:5000/big"}]});
         let has_big = json!({"status": {"images": [{"names": ["host:5000/big:latest"], "sizeBytes": 1000 << 20}]}});
         let tainted = json!({"spec": {"taints": [{"key": "old", "effect": "PreferNoSchedule"}]}});
-        // The rule, the pod, node a, the pod on it, and the points of a and b.
+        // Each case has the rule, the new pod's spec, a patch for node "a", the spec of a pod that
+        // is already on node "a", and the expected points of the nodes "a" and "b".
         let cases = [
             ("NodeResourcesFit", two_containers, none(), spec_requesting_cpu("2"), [68, 95]),
             (

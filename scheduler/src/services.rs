@@ -1,4 +1,5 @@
-//! Selectors of Services: pods behind the same Services are spread like replicas.
+//! Tracks the selectors of Services. The scheduler uses them to spread the pods behind the same
+//! Services over nodes and zones, as it spreads replicas.
 
 use std::collections::HashMap;
 
@@ -8,11 +9,15 @@ use skiff_client::Change;
 
 use crate::pod_info::{Labels, PodInfo};
 
-/// Selectors by namespace and name. They only give points, so no decision waits for their list.
+/// The selector of each Service, by the Service's namespace and then by its name.
+///
+/// The selectors affect only the scores of nodes, so the scheduler does not wait until all Services
+/// are listed.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct ServiceSelectors(HashMap<String, HashMap<String, Vec<(String, String)>>>);
 
 impl ServiceSelectors {
+    /// Applies a change from the watch of Services.
     pub(crate) fn apply(&mut self, change: Change<Service>) {
         let (service, exists) = match change {
             Change::Put(service) => (service, true),
@@ -35,7 +40,7 @@ impl ServiceSelectors {
         }
     }
 
-    /// The labels by which Services select `pod`.
+    /// Merges the selectors of all Services that select `pod`, and returns the merged labels.
     pub(crate) fn merged_selector_for(&self, pod: &PodInfo) -> Labels {
         let pod_has_label = |(key, value): &(String, String)| pod.labels.get(key) == Some(value);
         let selectors = self.0.get(&pod.namespace).into_iter().flat_map(HashMap::values);

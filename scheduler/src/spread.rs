@@ -1,9 +1,11 @@
-//! Topology spread constraints (Kubernetes documentation, "Pod Topology Spread
-//! Constraints").
+//! Topology spread constraints: rules that distribute similar pods evenly over topology domains,
+//! such as nodes or zones. See "Pod Topology Spread Constraints" in the Kubernetes documentation.
 //!
-//! Hard constraints (`DoNotSchedule`) refuse nodes, soft ones give points. A
-//! pod without constraints has soft default ones, which spread the pods of one
-//! set, or else those of the same Services, over nodes and zones. `assessment.rs` counts the pods.
+//! A hard constraint (`DoNotSchedule`) refuses nodes. A soft constraint (`ScheduleAnyway`) only
+//! gives points. A pod without constraints gets soft default constraints, which spread the pods of
+//! the same owner (such as a ReplicaSet) over nodes and zones. If the pod has no such owner, they
+//! spread the pods behind the same Services. `assessment.rs` keeps the numbers of pods for each
+//! constraint.
 
 use std::sync::Arc;
 
@@ -15,21 +17,24 @@ use crate::affinity::compile_selector;
 use crate::cluster::{Cluster, NodeInfo, PodInfo};
 use crate::topology::{DomainCounts, IGNORED_NODE};
 
-/// Topology key and `maxSkew` of the default constraints.
+/// The topology key and the `maxSkew` of each default spread constraint.
 const DEFAULT_CONSTRAINTS: [(&str, i64); 2] =
     [("kubernetes.io/hostname", 3), ("topology.kubernetes.io/zone", 5)];
 
-/// The pods from which a pod is spread.
+/// Specifies which other pods a spread constraint counts. The new pod is placed away from these
+/// peers.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) enum SpreadPeers {
+    /// The constraint counts no pods.
     None,
-    /// Those of its owner.
+    /// The constraint counts the pods that have the same owner as the new pod.
     Siblings,
+    /// The constraint counts the pods whose labels match this selector.
     Selected(LabelSelector),
 }
 
 impl SpreadPeers {
-    /// The pods that the default constraints count.
+    /// Returns the pods that the default spread constraints count when `pod` is scheduled.
     pub(crate) fn for_default_constraints(pod: &PodInfo, cluster: &Cluster) -> Self {
         // The default constraints apply only to a pod that has no constraints in its spec.
         let constraints = pod.spec.topology_spread_constraints.as_deref().unwrap_or_default();
@@ -43,7 +48,8 @@ impl SpreadPeers {
         Self::from_selector(Some(LabelSelector::from_labels(&service_labels)))
     }
 
-    /// Unlike elsewhere, an empty selector selects no pod.
+    /// Returns the peers that `selector` selects. An empty selector usually selects all pods, but
+    /// in a spread constraint it selects no pod.
     fn from_selector(selector: Option<LabelSelector>) -> Self {
         match selector {
             Some(selector) if !selector.is_empty() => Self::Selected(selector),
@@ -52,27 +58,37 @@ impl SpreadPeers {
     }
 }
 
-/// A constraint, compiled for its pod.
+/// One topology spread constraint of a pod, with its compiled selector.
 #[derive(Debug)]
 pub(crate) struct SpreadConstraint {
-    /// Label of nodes whose values are the domains.
+    /// The node label that defines the topology domains. Nodes with the same value of this label
+    /// are in the same domain.
     pub(crate) topology_key: String,
+    /// The largest allowed difference between the number of peers in a domain and the lowest number
+    /// in any domain.
     pub(crate) max_skew: i64,
-    /// Lowest number of domains; missing ones count as empty.
+    /// The minimum number of domains (`minDomains`). If fewer domains exist, the missing domains
+    /// count as empty.
     pub(crate) min_domains: usize,
-    /// 1 if the selector matches the pod itself, which then counts once it is
-    /// placed.
+    /// The number that placing the pod adds to its domain's count: 1 if the selector matches the
+    /// pod itself, and 0 otherwise.
     pub(crate) self_match_count: i64,
     peers: SpreadPeers,
-    /// Labels that a node must have: the topology keys of all constraints of the same kind.
-    /// The default constraints need none.
+    /// The labels that a node must have to be counted. For a hard constraint, these are the
+    /// topology keys of all hard constraints of the pod, and likewise for a soft constraint. For a
+    /// default constraint, the list is empty.
     required_node_labels: Arc<[String]>,
+    /// Whether nodes that do not match the pod's node affinity or node selector are ignored
+    /// (`nodeAffinityPolicy: Honor`).
     honors_affinity: bool,
+    /// Whether nodes with taints that the pod does not tolerate are ignored
+    /// (`nodeTaintsPolicy: Honor`).
     honors_taints: bool,
 }
 
 impl SpreadConstraint {
-    /// Compiles the constraints of `pod`, the hard or the soft ones.
+    /// Compiles the hard spread constraints of `pod` if `hard` is `true`, and the soft constraints
+    /// otherwise.
     pub(crate) fn compile_all(pod: &PodInfo, hard: bool) -> Vec<Self> {
         let all_constraints = pod.spec.topology_spread_constraints.iter().flatten();
         let constraints: Vec<_> = all_constraints
@@ -100,7 +116,8 @@ impl SpreadConstraint {
         constraints.into_iter().map(compile_constraint).collect()
     }
 
-    /// The constraints of a pod that has none of its own.
+    /// Returns the soft constraints for a pod whose spec has no spread constraints. Returns no
+    /// constraints if there are no `peers` to spread the pod from.
     pub(crate) fn default_constraints(peers: &SpreadPeers) -> impl Iterator<Item = Self> {
         let has_peers = *peers != SpreadPeers::None;
         DEFAULT_CONSTRAINTS.into_iter().filter(move |_| has_peers).map(|(key, max_skew)| Self {
@@ -115,13 +132,13 @@ impl SpreadConstraint {
         })
     }
 
+    /// Returns `true` if this is a default constraint, and `false` if it comes from the pod's spec.
     pub(crate) fn is_default(&self) -> bool {
         self.required_node_labels.is_empty()
     }
 
-    /// The number of matching pods on `node`. The node is ignored if the
-    /// inclusion policies say so, or if it lacks one of the topology labels: no
-    /// pod can run there, so it must not count as an empty domain.
+    /// Returns the number of peers of `pod` that run on `node`, or [`IGNORED_NODE`] if the
+    /// constraint ignores the node.
     pub(crate) fn count_peers_on_node(&self, pod: &PodInfo, node: &NodeInfo) -> i32 {
         if self.ignores_node(pod, node) {
             return IGNORED_NODE;
@@ -162,11 +179,14 @@ impl SpreadConstraint {
     }
 }
 
-/// The cost of each of the nodes that fit by the soft constraints; `None` if there are no such
-/// constraints, or if the node lacks a label of the pod's own.
+/// Returns a cost for each of the `fitting_nodes`, which grows with the number of peers in the
+/// node's topology domains.
 ///
-/// A pod costs more where there are many domains to choose from. A large `maxSkew` adds the same
-/// to every node, which makes the differences count less.
+/// A node's cost is `None` if there are no soft constraints, or if the node lacks the topology
+/// label of a constraint from the pod's spec.
+///
+/// Each peer costs more if there are many domains to choose from. A large `maxSkew` adds the same
+/// amount to the cost of every node, so that the differences between the nodes matter less.
 pub(crate) fn crowding_costs(
     soft_constraints: &[(&SpreadConstraint, &DomainCounts)],
     fitting_nodes: &[usize],
@@ -196,13 +216,13 @@ pub(crate) fn crowding_costs(
     nodes_and_costs.map(|(node, cost)| gets_cost(node).then_some(cost.round() as i64)).collect()
 }
 
-/// A number of pods of one node.
+/// Converts a number of pods into an `i32`. A number that is too large becomes `i32::MAX`.
 pub(crate) fn pod_count_as_i32(pods: usize) -> i32 {
     i32::try_from(pods).unwrap_or(i32::MAX)
 }
 
-/// The constraint's selector with the pod's own values of `matchLabelKeys`.
-/// Without a selector no pod matches.
+/// Returns the constraint's label selector, extended with the pod's labels whose keys are listed in
+/// `matchLabelKeys`. Returns `None`, which matches no pod, if the constraint has no valid selector.
 fn effective_selector(
     pod: &PodInfo,
     constraint: &TopologySpreadConstraint,
@@ -225,7 +245,8 @@ mod tests {
     use crate::pod_info::PodInfo;
     use crate::testing::{cluster, pod, pod_with_labels, zone_patch};
 
-    /// A hard constraint over this topology.
+    /// Returns a hard spread constraint with the topology key `key`, which selects the pods with
+    /// the label `app=web`.
     fn hard_constraint(key: &str) -> Value {
         json!({"maxSkew": 1, "topologyKey": key, "whenUnsatisfiable": "DoNotSchedule",
             "labelSelector": {"matchLabels": {"app": "web"}}})
@@ -238,7 +259,8 @@ mod tests {
         let nodes = [("a", zone_patch("east")), ("b", zone_patch("west"))];
         let one_pod_in_east = cluster(&nodes, vec![(pod("x", json!({})), "a")]);
         assert_eq!(place(&pod("p", spec.clone()), &one_pod_in_east), Ok("b".into()));
-        // West is cordoned, so only east is left, and the skew forbids it.
+        // The only node in the zone `west` is cordoned. The pod cannot run in the zone `east`
+        // either, because that would exceed `maxSkew`.
         let nodes = [
             ("a", zone_patch("east")),
             (
@@ -264,7 +286,8 @@ mod tests {
         let labels = |pool| json!({"labels": {"pool": pool}});
         let elsewhere = json!({"metadata": labels("other")});
         let tainted = json!({"metadata": labels("own"), "spec": {"taints": [{"key": "k", "effect": "NoSchedule"}]}});
-        // The pod cannot run on b. It may join its peer on a only if no domain is empty.
+        // The pod cannot run on node `b`, and a peer already runs on node `a`. So the pod fits on
+        // `a` only if the constraint sees no empty domain.
         for (field, value, b, fits) in [
             ("nodeAffinityPolicy", json!("Honor"), &elsewhere, true),
             ("nodeAffinityPolicy", json!("Ignore"), &elsewhere, false),

@@ -1,4 +1,4 @@
-//! Pods, nodes and clusters for tests.
+//! Helper functions that create pods, nodes and clusters for tests.
 
 use std::sync::Arc;
 
@@ -7,12 +7,13 @@ use serde_json::{Value, json};
 
 use crate::cluster::{Cluster, PodInfo};
 
-/// A pod named `name` in namespace `default` with this spec.
+/// Returns a pod with this `name` and `spec`. The pod is in the namespace `default` and has the
+/// label `app=web`.
 pub(crate) fn pod(name: &str, spec: Value) -> PodInfo {
     pod_with_labels(name, json!({"app": "web"}), spec)
 }
 
-/// The same with other labels.
+/// Returns a pod in the namespace `default` with this `name`, these `labels` and this `spec`.
 pub(crate) fn pod_with_labels(name: &str, labels: Value, mut spec: Value) -> PodInfo {
     if spec.get("containers").is_none() {
         spec["containers"] = json!([{"name": "c"}]);
@@ -23,7 +24,8 @@ pub(crate) fn pod_with_labels(name: &str, labels: Value, mut spec: Value) -> Pod
     PodInfo::of(&pod).unwrap()
 }
 
-/// A node with 4 cores, 8 GiB and room for 110 pods, changed by `patch`.
+/// Returns a node with 4 cores, 8 GiB of memory and room for 110 pods. The JSON `patch` is merged
+/// into the node.
 pub(crate) fn node(name: &str, patch: Value) -> Node {
     let mut node = json!({
         "metadata": {"name": name, "labels": {"kubernetes.io/hostname": name}},
@@ -44,7 +46,8 @@ fn json_merge(target: &mut Value, patch: &Value) {
     }
 }
 
-/// A cluster of nodes, each changed by a patch, and pods bound to them.
+/// Returns a cluster for a test. Each item of `nodes` is a node's name and a JSON patch for the
+/// node. Each item of `bound` is a pod and the name of the pod's node.
 pub(crate) fn cluster(nodes: &[(&str, Value)], bound: Vec<(PodInfo, &str)>) -> Cluster {
     let mut cluster = Cluster::default();
     for (name, patch) in nodes {
@@ -57,17 +60,18 @@ pub(crate) fn cluster(nodes: &[(&str, Value)], bound: Vec<(PodInfo, &str)>) -> C
     cluster
 }
 
-/// The spec of a pod that requests an amount of CPU.
+/// Returns the spec of a pod that requests this `amount` of CPU.
 pub(crate) fn spec_requesting_cpu(amount: &str) -> Value {
     json!({"containers": [{"name": "c", "resources": {"requests": {"cpu": amount}}}]})
 }
 
-/// A patch that puts a node into a zone.
+/// Returns a JSON patch that adds the label for the zone `name` to a node.
 pub(crate) fn zone_patch(name: &str) -> Value {
     json!({"metadata": {"labels": {"topology.kubernetes.io/zone": name}}})
 }
 
-/// An object or a part of one, from its JSON.
+/// Converts JSON into a typed API object, or into a part of an object. Panics if the JSON does not
+/// match the type.
 #[track_caller]
 pub(crate) fn from_json<T: serde::de::DeserializeOwned>(value: serde_json::Value) -> T {
     serde_json::from_value(value).unwrap()

@@ -1,25 +1,29 @@
-//! Topology domains, and numbers of matching pods by node and by domain.
+//! Groups nodes into topology domains, and counts matching pods for each node and each domain.
 //!
-//! A change of one node changes one number and the sum of its domain, however
-//! many nodes there are.
+//! A topology domain is a group of nodes that have the same value of a label, such as all nodes in
+//! one zone. When a node changes, only the node's count and the sum of its domain are updated. The
+//! cost of an update therefore does not depend on the number of nodes.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 
 use crate::cluster::NodeInfo;
 
-/// Number of a node that does not count for a rule, as if it did not exist.
+/// A special pod count, which means that a rule ignores the node as if the node did not exist.
 pub(crate) const IGNORED_NODE: i32 = i32::MIN;
 
-/// Domains of one topology key: the nodes with the same value of that label.
+/// The topology domains for one topology key. Each domain consists of the nodes that have the same
+/// value of that label.
 #[derive(Debug)]
 pub(crate) struct Topology {
-    /// Domain by the index of the node; `None` without the label.
+    /// The index of each node's domain, by the node's index. An entry is `None` if the node lacks
+    /// the label.
     domain_of_node: Vec<Option<u32>>,
     domain_count: usize,
 }
 
 impl Topology {
+    /// Groups `nodes` into domains by their value of the label `key`.
     pub(crate) fn for_key(key: &str, nodes: &[NodeInfo]) -> Self {
         let mut domain_by_value: HashMap<&str, u32> = HashMap::new();
         let find_or_add_domain = |node| {
@@ -32,19 +36,20 @@ impl Topology {
     }
 }
 
-/// Numbers of pods that a rule counts, or sums of their weights.
+/// The number of pods that one inter-pod rule counts, on each node and in each topology domain.
+/// Some rules store sums of weights instead of numbers of pods.
 #[derive(Debug, Clone)]
 pub(crate) struct DomainCounts {
     topology: Arc<Topology>,
     by_node: Vec<i32>,
     by_domain: Vec<i32>,
-    /// Nodes of each domain that are not ignored.
+    /// For each domain, the number of its nodes that the rule does not ignore.
     counted_nodes: Vec<u32>,
     total: i64,
 }
 
 impl DomainCounts {
-    /// Starts with all nodes ignored.
+    /// Creates counts in which all nodes are ignored until their pod counts are set.
     pub(crate) fn new(topology: Arc<Topology>) -> Self {
         let domain_count = topology.domain_count;
         Self {
@@ -56,7 +61,8 @@ impl DomainCounts {
         }
     }
 
-    /// Sets the number of a node, or [`IGNORED`].
+    /// Sets the pod count of the node with the index `node`, and updates the sums. The count
+    /// [`IGNORED_NODE`] makes the rule ignore the node.
     pub(crate) fn set_node_count(&mut self, node: usize, new_count: i32) {
         let old_count = std::mem::replace(&mut self.by_node[node], new_count);
         let Some(domain) = self.topology.domain_of_node[node] else { return };
@@ -76,13 +82,15 @@ impl DomainCounts {
         }
     }
 
-    /// The number of pods in the node's domain; `None` without the label.
+    /// Returns the number of matching pods in the domain of the node with the index `node`. Returns
+    /// `None` if the node lacks the topology label.
     pub(crate) fn count_in_domain_of(&self, node: usize) -> Option<i64> {
         let domain = self.topology.domain_of_node[node]?;
         Some(i64::from(self.by_domain[domain as usize]))
     }
 
-    /// The number of domains that `nodes` are in. Those without the label make one more.
+    /// Returns the number of different domains that contain the `nodes` with these indexes. All
+    /// nodes without the topology label count together as one more domain.
     pub(crate) fn count_distinct_domains(&self, nodes: impl Iterator<Item = usize>) -> usize {
         // The first slot is for the nodes without the label. The slots of the domains follow it.
         let mut is_seen = vec![false; self.topology.domain_count + 1];
@@ -100,13 +108,13 @@ impl DomainCounts {
         distinct_domains
     }
 
-    /// The number of pods in all domains.
+    /// Returns the number of matching pods in all domains together.
     pub(crate) fn total(&self) -> i64 {
         self.total
     }
 
-    /// The lowest number of pods in any domain with a node that counts, and the
-    /// number of these domains.
+    /// Returns the lowest number of matching pods in any domain, and the number of domains. Domains
+    /// in which all nodes are ignored are left out. If no domain remains, both results are 0.
     pub(crate) fn minimum_and_domain_count(&self) -> (i64, usize) {
         let mut minimum = i32::MAX;
         let mut domain_count = 0;

@@ -1,15 +1,23 @@
-//! Preemption: pods of lower priority make room for a pod that fits nowhere.
+//! Preemption: picks pods of lower priority (the victims) whose eviction makes room for a pod that
+//! fits on no node.
 //!
-//! On every node where it could help, a dry run removes all pods of lower priority.
-//! Then as many as possible are spared, the most important ones and those
-//! with a disruption budget first. Of the nodes, upstream's order picks the one that
-//! loses least. Pods that are ending anyway cost nothing, so nobody else is evicted
-//! where they make enough room.
+//! The search has three steps:
 //!
-//! The rules are those of upstream's plug-in `DefaultPreemption`, its messages too.
-//! Unlike upstream, all nodes are compared: a sample could miss room that is coming anyway.
+//! 1. On each node where preemption could help, simulate the removal of all pods of lower priority.
+//! 2. Put back (spare) as many of these pods as possible. Pods that a disruption budget protects
+//!    are tried first, and more important pods are tried before less important pods.
+//! 3. Compare the nodes by the same criteria as Kubernetes, and pick the node whose victims cost
+//!    least.
 //!
-//! Left out, as upstream: victims on several nodes, for rules that span them.
+//! Pods that are already terminating cost nothing. If they free enough room on a node, no other pod
+//! is evicted.
+//!
+//! The rules and the messages are those of Kubernetes' plug-in `DefaultPreemption`. Unlike
+//! Kubernetes, Skiff compares all nodes, because a sample could miss a node on which terminating
+//! pods are about to free enough room.
+//!
+//! Left out, as in Kubernetes: picking victims on several nodes, to satisfy a rule that spans these
+//! nodes.
 
 use std::cmp::Reverse;
 use std::collections::HashMap;
@@ -24,18 +32,19 @@ use crate::volumes::Wants;
 const NO_VICTIMS: &str = "No preemption victims found for incoming pod";
 const NOT_HELPFUL: &str = "Preemption is not helpful for scheduling";
 
-/// Victims on a node that make room for a pod.
+/// A plan for a preemption: the node for the pending pod, and the pods that must be evicted from
+/// that node.
 #[derive(Debug, Clone)]
 pub struct Preemption {
-    /// The node.
+    /// The name of the node on which the pending pod will have room.
     pub node: String,
-    /// Pods to evict, the most important one first. Empty if pods that are ending
-    /// make enough room.
+    /// The pods to evict, with the most important pod first. The list is empty if pods that are
+    /// already terminating free enough room.
     pub victims: Vec<Arc<PodInfo>>,
 }
 
-/// Whether victims of an earlier preemption for `pod` are still ending on its
-/// `nominated` node. Then there must be no second one.
+/// Returns `true` if the victims of an earlier preemption for `pod` are still terminating on the
+/// pod's `nominated` node. In that case, the pod must not start a second preemption.
 pub fn awaits_victims(pod: &PodInfo, nominated: &str, cluster: &Cluster) -> bool {
     let Some(node) = cluster.node(nominated) else { return false };
     // Waiting is useless if the node refuses the pod for a reason that no eviction can remove.
@@ -48,7 +57,8 @@ pub fn awaits_victims(pod: &PodInfo, nominated: &str, cluster: &Cluster) -> bool
     node.pods.iter().any(is_terminating_victim)
 }
 
-/// Whether pods that are ending make enough room for `pod` on its `nominated` node.
+/// Returns `true` if the pods that are already terminating on the `nominated` node will free enough
+/// room for `pod`.
 pub(crate) fn terminating_pods_free_enough_room(
     pod: &Arc<PodInfo>,
     nominated: &str,
@@ -63,8 +73,11 @@ pub(crate) fn terminating_pods_free_enough_room(
     candidate.is_ok_and(|candidate| candidate.victims.is_empty())
 }
 
-/// Whether `pod` may run on one of the `changed_nodes` nodes: it fits, or it could preempt
-/// others. While it awaits its victims it cannot. If its nominated node is gone, all nodes count.
+/// Returns `true` if an unschedulable `pod` should be retried because of the nodes whose indexes
+/// are in `changed_nodes`.
+///
+/// A retry is useful if the pod fits on one of these nodes, or if the pod could preempt other pods
+/// there. A pod cannot preempt while it waits for the victims of an earlier preemption.
 pub(crate) fn may_run_on_changed_nodes(
     pod: &PodInfo,
     changed_nodes: &[usize],
@@ -82,6 +95,7 @@ pub(crate) fn may_run_on_changed_nodes(
     changed_nodes.iter().any(|index| may_run_on_node(pod, &nodes[*index], is_awaiting_victims))
 }
 
+/// Returns `true` if `pod` may be able to run on `node`, either now or after a preemption.
 fn may_run_on_node(pod: &PodInfo, node: &NodeInfo, is_awaiting_victims: bool) -> bool {
     let is_nominated_node = node.nominees.iter().any(|nominee| nominee.uid == pod.uid);
     if is_nominated_node {
@@ -99,8 +113,8 @@ fn may_run_on_node(pod: &PodInfo, node: &NodeInfo, is_awaiting_victims: bool) ->
     filter(pod, with_nominees.as_ref().unwrap_or(node)).is_empty()
 }
 
-/// Picks victims for a pod that fits nowhere, or returns the reason why there are
-/// none.
+/// Picks a node and the victims on that node for a pod that fits nowhere. The error is the message
+/// that explains why preemption cannot help.
 pub fn plan_preemption(
     pod: &Arc<PodInfo>,
     placer: &mut Placer,
@@ -187,21 +201,30 @@ fn nodes_where_preemption_may_help(
     };
     (0..nodes.len()).filter(|index| may_help(*index)).collect()
 }
-/// A node with the pods that would have to go, the most important one first.
+/// A node on which the pending pod would fit after the eviction of some pods.
 struct CandidateNode {
+    /// The node's index in the cluster's list of nodes.
     index: usize,
-    /// Victims whose eviction violates a disruption budget.
+    /// The number of victims whose eviction violates a PodDisruptionBudget.
     budget_violations: usize,
+    /// The pods that would be evicted, with the most important pod first.
     victims: Vec<Arc<PodInfo>>,
 }
 
-/// The cost of a [`Candidate`]. The lowest wins.
+/// The cost of preempting on a [`CandidateNode`]. Costs are compared element by element, and the
+/// node with the lowest cost is chosen.
 type PreemptionCost = (usize, i64, i64, usize, Reverse<i64>, usize);
 
 impl CandidateNode {
-    /// Upstream's order: the fewest violated budgets, the lowest highest priority,
-    /// the lowest sum of priorities, the fewest victims, and the most important
-    /// victims that started last. Then the first name.
+    /// Returns the cost of evicting this node's victims. As in Kubernetes, the first of these
+    /// criteria that differs decides between two nodes:
+    ///
+    /// 1. Fewer victims violate a disruption budget.
+    /// 2. The highest priority among the victims is lower.
+    /// 3. The sum of the victims' priorities is lower.
+    /// 4. There are fewer victims.
+    /// 5. The oldest victim with the highest priority started later.
+    /// 6. The node's name comes first in alphabetical order.
     fn cost(&self) -> PreemptionCost {
         let highest_priority = self.victims.first().map(|pod| pod.priority);
 
@@ -226,7 +249,8 @@ impl CandidateNode {
     }
 }
 
-/// A lower bound for the cost of a node, which spares most nodes the search for victims.
+/// Returns a lower bound for the cost of preempting on `node`. The bound is cheap to calculate, and
+/// lets the caller skip the search for victims on most nodes.
 fn cost_lower_bound(pod: &PodInfo, index: usize, node: &NodeInfo) -> PreemptionCost {
     let least_important_pod = |is_eligible: &dyn Fn(&PodInfo) -> bool| {
         let eligible_pods = node.pods.iter().filter(|other| is_eligible(other));
@@ -259,12 +283,14 @@ fn cost_lower_bound(pod: &PodInfo, index: usize, node: &NodeInfo) -> PreemptionC
     }
 }
 
-/// Order of importance, which decides who is spared first: priority, then age.
+/// Returns a key that sorts the most important pod first: by higher priority, and then by earlier
+/// start. Preemption tries to spare pods in this order.
 fn importance_sort_key(pod: &Arc<PodInfo>) -> (Reverse<i32>, i64) {
     (Reverse(pod.priority), pod.started)
 }
 
-/// The fewest victims on a node, or the reasons why there are none.
+/// Finds the pods that must be evicted from the node at `index` so that `pod` fits, sparing as many
+/// pods as possible. The error lists the reasons why no eviction on this node helps.
 fn find_victims_on_node(
     pod: &Arc<PodInfo>,
     index: usize,

@@ -1,4 +1,5 @@
-//! Tables for each rule, and a comparison with a slow, plain model.
+//! Tests of preemption. Tables of cases check each rule, and a property test compares the results
+//! with a slow but simple model.
 
 use std::sync::Arc;
 
@@ -10,7 +11,7 @@ use super::*;
 use crate::place::place;
 use crate::testing::{cluster, from_json, pod, pod_with_labels, spec_requesting_cpu, zone_patch};
 
-/// A pod with a number of cores, a priority and an age.
+/// Returns a pod that requests this number of `cores`, and has this `priority` and start time.
 fn pod_with_cores(name: &str, cores: i64, priority: i32, started: i64) -> PodInfo {
     PodInfo { priority, started, ..pod(name, spec_requesting_cpu(&cores.to_string())) }
 }
@@ -23,7 +24,7 @@ fn budget_for_app(app: &str, allowed: i32) -> PodDisruptionBudget {
     }))
 }
 
-/// The node and the names of the victims.
+/// Plans a preemption for `pod`, and returns the chosen node and the names of the victims.
 fn plan_node_and_victims(pod: PodInfo, cluster: &Cluster) -> Result<(String, Vec<String>), String> {
     assert!(place(&pod, cluster).is_err(), "it fits without preemption");
     let plan = plan_preemption(&Arc::new(pod), &mut Placer::default(), cluster)?;
@@ -209,8 +210,8 @@ fn nobody_is_evicted_without_need() {
     }
 }
 
-/// Upstream's end-to-end test of preemption with topology spreading: resources need
-/// one victim, the skew needs two.
+/// Follows Kubernetes' end-to-end test of preemption with topology spread constraints. One victim
+/// would free enough resources, but two victims are needed to satisfy `maxSkew`.
 #[test]
 fn victims_reduce_the_skew_too() {
     let spread = json!({
@@ -290,7 +291,7 @@ fn a_pod_that_awaits_its_victims_wakes_only_where_it_fits() {
     assert_eq!(wakes(&cluster), [true, true, true]);
 }
 
-/// A pod of the plain model.
+/// A pod in the simple model of preemption, with which the property test compares the real code.
 #[derive(Debug, Clone)]
 struct ModelPod {
     name: String,
@@ -301,10 +302,12 @@ struct ModelPod {
 }
 
 const APPS: [&str; 2] = ["web", "db"];
-/// Cores of each node.
+/// The number of CPU cores that each node has.
 const CORES_PER_NODE: i64 = 4;
 
-/// Victims on one node, by the rules as upstream's documentation words them.
+/// Picks the victims on one node, following the rules in the Kubernetes documentation step by step.
+/// Returns the number of budget violations and the victims, or `None` if preemption cannot help on
+/// the node.
 fn model_victims_on_node(
     pod: &ModelPod,
     node: &[ModelPod],
@@ -320,6 +323,7 @@ fn model_victims_on_node(
     }
     lower.sort_by(|a, b| b.priority.cmp(&a.priority).then(a.started.cmp(&b.started)));
     let mut disruptions_left = allowed;
+    // The first group contains the pods whose eviction would violate a budget.
     let mut groups = [Vec::new(), Vec::new()];
     for other in lower {
         disruptions_left[other.app] -= 1;
@@ -340,7 +344,8 @@ fn model_victims_on_node(
     Some((violations, victims))
 }
 
-/// Keeps the candidates with the lowest cost.
+/// Keeps only the candidates that have the lowest `cost`. Each candidate consists of a node's
+/// index, its number of budget violations and its victims.
 fn retain_cheapest_candidates<C: Ord>(
     candidates: &mut Vec<(usize, usize, Vec<ModelPod>)>,
     cost: impl Fn(usize, &[ModelPod]) -> C,
@@ -349,7 +354,8 @@ fn retain_cheapest_candidates<C: Ord>(
     candidates.retain(|(_, violations, victims)| Some(cost(*violations, victims)) == least);
 }
 
-/// The index of the node and the names of the victims.
+/// Returns the simple model's choice for `pod`: the index of the node, and the sorted names of the
+/// victims. Returns `None` if preemption cannot help on any node.
 fn model_node_and_victims(
     pod: &ModelPod,
     nodes: &[Vec<ModelPod>],
@@ -405,13 +411,15 @@ proptest! {
                 used += pod.cores;
                 used <= CORES_PER_NODE
             });
-            // Another pod takes the room that would make preemption needless.
+            // If the new pod would fit without preemption, fill the node's free room with another
+            // pod.
             let free = CORES_PER_NODE - node.iter().map(|pod| pod.cores).sum::<i64>();
             if free >= pod.cores {
                 node.push(ModelPod { cores: free, priority: 2, ..pod.clone() });
             }
             for (index, pod) in node.iter_mut().enumerate() {
-                // Equal ages would leave the order open.
+                // Give each pod on the node a different start time, so that the order of the pods
+                // is unambiguous.
                 pod.started = pod.started * 8 + index as i64;
                 pod.name = format!("{name}{index}");
                 bound.push((info(pod), name));

@@ -1,5 +1,13 @@
-//! Assumed pods that wait for their claims, as in upstream's pre-bind phase: writes the choices,
-//! reports obstacles, and binds the pods.
+//! Delays the binding of an assumed pod until the pod's claims are bound.
+//!
+//! A claim whose StorageClass has the mode `WaitForFirstConsumer` gets its volume only after the
+//! scheduler has chosen a node for the claim's pod. The pod must not be bound before that, because
+//! the volume may turn out to be unavailable on the node.
+//!
+//! So the scheduler first writes the volume or node that it has chosen for each claim. The pod
+//! keeps its room on the node while it waits, and the scheduler reports any obstacle in the pod's
+//! status. When the claims are bound, the scheduler binds the pod. Kubernetes calls this the
+//! *pre-bind* phase.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -74,14 +82,16 @@ impl Scheduler {
             if let Err(error) = binder.bind_volumes(&choices).await {
                 debug!(pod = %pod.name, namespace = %pod.namespace, error = chain(&error), "choice of volumes refused");
                 let claims = choices.iter().map(Choice::claim).collect();
-                // A closed channel means that the scheduler is stopping.
+                // Sending fails only if the scheduler is stopping, so the error can be ignored.
                 let _ = updates_tx.send(Update::VolumeChoiceFailed(pod, claims)).await;
             }
         });
     }
 
-    /// Binds waiting pods whose claims are bound. Schedules those again whose
-    /// claims cannot be bound on their node, or whose node has been cordoned or tainted meanwhile.
+    /// Checks every pod that waits for its claims, and binds the pod if its claims are bound.
+    ///
+    /// A pod is scheduled again if its claims cannot be bound on its node, or if its node has been
+    /// cordoned or tainted in the meantime.
     pub(super) fn check_pods_waiting_for_claims(&mut self) {
         // Each pod that still waits sets the time of the next check again.
         self.waiting_for_claims.next_check = None;
@@ -130,7 +140,9 @@ impl Scheduler {
         !requirements.must_wait() && self.cluster.volumes().filter(&requirements, node).is_ok()
     }
 
-    /// Sets the time at which a silent provisioner of a pod that waits `since` is looked at.
+    /// Makes sure that a pod which has waited for its claims since `waiting_since` is checked again
+    /// at its next timeout. A timer is needed because a provisioner that does nothing causes no
+    /// watch event.
     fn schedule_provisioner_check(&mut self, waiting_since: Instant) {
         let timeouts = [START_TIMEOUT, PROVISION_TIMEOUT];
         let deadlines = timeouts.map(|timeout| skiff_clock::after(waiting_since, timeout));
@@ -143,6 +155,7 @@ impl Scheduler {
         }
     }
 
+    /// Returns the first problem with one of the pod's claims that keeps the pod from running.
     pub(super) fn claim_obstacle(&self, pod: &PodInfo) -> Option<ClaimObstacle> {
         let waited = match self.waiting_for_claims.pods.get(&pod.uid) {
             Some(waiting_pod) => waiting_pod.since.elapsed(),
@@ -151,7 +164,8 @@ impl Scheduler {
         self.cluster.volumes().find_obstacle(pod, self.cluster.nodes(), waited)
     }
 
-    /// Explains the pod if it waits for its claims.
+    /// Explains to a user why the pod with this UID waits for its claims. Returns `None` if the pod
+    /// does not wait for claims.
     pub(super) fn explain_wait_for_claims(&self, uid: &str) -> Option<Explanation> {
         let WaitingPod { pod, node, .. } = self.waiting_for_claims.pods.get(uid)?;
         let mut explanation = Explanation {

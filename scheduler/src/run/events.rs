@@ -1,8 +1,13 @@
-//! Applies the events of the watches, and the results of writes, to the cached
-//! state.
+//! Applies updates to the scheduler's cache and queue.
 //!
-//! A new list of pods, nodes, budgets or storage empties that part of the state, and decisions
-//! wait for its end. So no assumption outlives a restore of the store.
+//! The scheduler decides from its cache, so the cache must follow every change in the cluster. Each
+//! watch event and each failed background write arrives here as an [`Update`]. Its handler changes
+//! the cache or the queue. The handler also records what kind of change has happened, so that the
+//! next round can retry the unschedulable pods that the change may help.
+//!
+//! When a watch starts a new list of pods, nodes, PodDisruptionBudgets or storage objects, that
+//! part of the cache is emptied. No pod is scheduled until the list is complete. So nothing that
+//! the scheduler has assumed survives a restore of the store from a backup.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -27,11 +32,16 @@ use crate::pod_info::controlling_owner;
 use crate::queue::Queue;
 use crate::volumes::{ClaimKey, Volumes, is_bound};
 
-/// Functions that apply the events of one storage kind to the cache.
+/// The functions that apply the watch events of one kind of storage object to the cache. They allow
+/// claims, volumes and StorageClasses to share one event handler.
 struct StorageHandlers<K> {
+    /// Returns the flag that shows whether the cache has the complete list of this kind.
     synced_flag: fn(&mut SyncedKinds) -> &mut bool,
+    /// Removes all objects of this kind from the cache.
     clear: fn(&mut Volumes),
+    /// Adds an object to the cache, or replaces the object there.
     upsert: fn(&mut Volumes, K),
+    /// Removes one object from the cache.
     remove: fn(&mut Volumes, &K),
 }
 
@@ -56,12 +66,15 @@ const CLASS_HANDLERS: StorageHandlers<StorageClass> = StorageHandlers {
     remove: Volumes::remove_class,
 };
 
-/// The new or changed object. A deletion is never left out.
+/// Returns the object of a watch event that adds or changes an object. Returns `None` for all other
+/// events.
 fn upserted_object<K>(change: &Change<K>) -> Option<&K> {
     if let Change::Put(object) = change { Some(object) } else { None }
 }
 
 impl Update {
+    /// Returns the object that is quarantined if this update causes a panic. Returns `None` for an
+    /// update that is never skipped, such as a deletion.
     fn quarantine_subject(&self) -> Option<QuarantineSubject> {
         match self {
             Self::Pod(change) => QuarantineSubject::for_pod(upserted_object(change)?),
@@ -78,7 +91,8 @@ impl Update {
 }
 
 impl Scheduler {
-    /// Applies an update, unless its object is in quarantine.
+    /// Applies an update, unless the update is about an object that is in quarantine. Returns an
+    /// error if the cache must be rebuilt, for example because the update caused a panic.
     pub(super) fn apply_unless_quarantined(
         &mut self,
         update: Update,
@@ -450,7 +464,8 @@ fn has_scheduling_gates(pod: &Pod) -> bool {
     gates.is_some_and(|gates| !gates.is_empty())
 }
 
-/// Changes for other pods by an event of a pod with a node.
+/// Compares the `new` version of a bound pod with its `old` version in the cache. Returns the kinds
+/// of changes that may help unschedulable pods.
 fn changes_caused_by_bound_pod(old: Option<&Arc<PodInfo>>, new: &PodInfo) -> Changes {
     let Some(old) = old else { return Changes::POD_PLACED };
 

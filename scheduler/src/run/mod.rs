@@ -1,21 +1,40 @@
-//! Main loop: updates the cache from watches, runs the scheduling cycle for the queue's active
-//! pods, and passes the decisions to [`crate::bind`].
+//! The scheduler's main loop, which keeps the cache up to date and schedules the pending pods.
+//!
+//! The cluster keeps changing while the scheduler decides, and each write to the API takes much
+//! longer than a decision. The scheduler must still never give the same free resources to two pods.
+//! So a single task owns the cache and the queue. This task alternates between applying updates
+//! from the watches and running a *round* of scheduling attempts.
+//!
+//! Start reading at `schedule_one`, which makes one attempt in three steps:
+//!
+//! 1. **Place:** choose a node for the pod.
+//! 2. **Assume:** count the pod on that node in the cache at once.
+//! 3. **Bind:** write the choice to the API in a background task (see [`crate::bind`]).
 //!
 //! Invariants:
 //!
-//! - One task owns the cache and the queue, and no update is applied during an attempt. So each
-//!   decision sees a consistent state, and no event is lost between a refusal and the pod's return
-//!   to the queue.
-//! - No pod is scheduled while a list of pods, nodes, budgets or storage is incomplete.
-//! - A pod is *assumed* before it is bound: the cache counts it on its node while another task
-//!   writes the binding. An assumed pod is in both the cache and the queue. The watch confirms it
-//!   and removes it from the queue; a failed binding frees its resources and makes it back off.
-//! - A pod that preempts others is *nominated* for their node (`nominees`). Its room there counts
-//!   as taken for pods of the same or a lower priority. No pod is both nominated and assumed.
-//! - Decisions and updates take turns in rounds of limited length, so neither starves the other.
+//! - No update is applied during an attempt. So each decision sees a consistent state, and no event
+//!   is lost between a pod's refusal and its return to the queue.
+//! - No pod is scheduled while a list of pods, nodes, PodDisruptionBudgets or storage objects is
+//!   incomplete.
+//! - An assumed pod is in both the cache and the queue. When the watch shows the binding, the pod
+//!   is removed from the queue. If the binding fails, the pod's resources are freed, and the pod is
+//!   put into back-off.
+//! - A pod that preempts other pods is *nominated* for their node. Its room on that node counts as
+//!   taken for pods of the same or a lower priority. No pod is both nominated and assumed.
+//! - A round and a batch of updates each have a limited length, so that neither can starve the
+//!   other.
 //!
-//! `events` applies the updates, `claims` holds assumed pods until their volumes are bound,
-//! `writes` runs the API calls, and `quarantine` leaves out objects that have caused a panic.
+//! The submodules handle the details:
+//!
+//! - `start` starts the watches and the main loop.
+//! - `events` applies the updates to the cache and the queue.
+//! - `writes` runs the API requests in the background.
+//! - `claims` delays the binding of a pod until the pod's claims are bound.
+//! - `nominees` carries out preemptions.
+//! - `refused_replicas` saves the search for a pod whose replica was just refused.
+//! - `questions` passes the questions of users to the main loop.
+//! - `quarantine` leaves out objects that have caused a panic.
 
 mod claims;
 mod events;
@@ -66,19 +85,26 @@ use crate::queue::{Queue, QueueingHint};
 use crate::volumes::csi::CsiChange;
 use crate::volumes::{Choice, ClaimKey};
 
-/// Capacity of the event queue. When it is full, the watches wait.
+/// The capacity of the channel that carries updates to the main loop. When the channel is full, the
+/// watches wait.
 const UPDATE_CHANNEL_CAPACITY: usize = 1024;
-/// Number of Events that may wait behind a burst of bindings. Further ones are dropped.
+/// The maximum number of Events that wait to be written while many pods are bound at once. Further
+/// Events are dropped.
 const MAX_UNWRITTEN_EVENTS: usize = 16_384;
-/// Time spent on decisions before other tasks of the program may run. In a burst on 5,000 nodes
-/// their turn takes some 25 ms, so with a shorter slice pods arrive faster than they are placed.
+/// The time that the scheduler spends on decisions before it lets the other tasks of the process
+/// run.
+///
+/// When many pods arrive in a cluster of 5,000 nodes, the other tasks then run for about 25 ms.
+/// With a shorter time slice, pods would arrive faster than they are placed.
 const TIME_SLICE: Duration = Duration::from_millis(10);
-/// Time spent on decisions before the updates are read again.
+/// The time that the scheduler spends on decisions before it reads updates from the watches again.
 const MAX_ROUND_DURATION: Duration = Duration::from_millis(50);
-/// Number of changed nodes that are compared with every unschedulable pod.
+/// The maximum number of changed nodes that are checked for each unschedulable pod. If more nodes
+/// have changed, the pods get a new attempt without this check.
 const MAX_CHECKED_NODES: usize = 256;
 
-/// Updates from watches and from failed writes.
+/// A message to the main loop: a watch event, a user's question, or the news that a background
+/// write has failed.
 enum Update {
     Pod(Box<Change<Pod>>),
     Node(Box<Change<Node>>),
@@ -92,32 +118,36 @@ enum Update {
     Service(Box<Change<Service>>),
     ResourceClaim(Box<Change<ResourceClaim>>),
     ClaimTemplate(Box<Change<ResourceClaimTemplate>>),
-    /// Somebody asks about a pod.
+    /// A user asks why a pod has its node, or why it has no node.
     Question(Question),
-    /// The choice for a pod's claims was not written.
+    /// The volumes or nodes that were chosen for these claims of the pod could not be written.
     VolumeChoiceFailed(Arc<PodInfo>, Vec<ClaimKey>),
-    /// The reason why a pod has no node was not written.
+    /// The reason why this pod has no node could not be written to the pod's status.
     ReportFailed(Arc<PodInfo>),
-    /// A binding failed and may be tried again.
+    /// The binding of this pod failed, so the pod needs another scheduling attempt.
     BindingFailed(Arc<PodInfo>),
-    /// A victim of this pod was not evicted.
+    /// A preemption could not evict a victim. The first field is the preempting pod, and the second
+    /// field is the victim.
     EvictionFailed(Arc<PodInfo>, Arc<PodInfo>),
 }
 
-/// Reasons to discard the cached state.
+/// Tells the scheduler why and how it must discard its cache, and rebuild the cache from new lists.
 #[derive(Debug)]
 enum RebuildReason {
-    /// Work on this object panicked.
+    /// The scheduler panicked while it worked on this object. The new cache must leave the object
+    /// out.
     PanicOnObject(QuarantineSubject),
-    /// The quarantine of an object is over.
+    /// The quarantine of an object is over, so the new cache must include the object again.
     QuarantineOver,
-    /// Pods are listed again, and the list may miss bindings that are under way.
+    /// The watch lists all pods again, and the new list may miss bindings that are still being
+    /// written. The cache is rebuilt after these writes have finished.
     RelistDuringBindings,
-    /// Something else panicked.
+    /// A panic happened that no single object has caused. The cache is rebuilt after a back-off.
     OtherPanic,
 }
 
-/// Kinds whose initial list is complete. Decisions wait for all of them.
+/// Records for each kind of object whether the cache contains the complete list. No pod is
+/// scheduled until all lists are complete.
 #[derive(Default)]
 struct SyncedKinds {
     pods: bool,
@@ -127,11 +157,13 @@ struct SyncedKinds {
     volumes: bool,
     classes: bool,
     budgets: bool,
-    /// Whether the kinds of CSI are watched and not yet listed.
+    /// Whether the scheduler watches the kinds of CSI, but has not received their complete lists
+    /// yet.
     lacks_csi: bool,
 }
 
 impl SyncedKinds {
+    /// Returns `true` if the cache contains the complete lists of all kinds that decisions need.
     fn are_all_listed(&self) -> bool {
         let storage_is_listed = self.claims && self.volumes && self.classes && !self.lacks_csi;
         self.pods && self.nodes && self.namespaces && storage_is_listed && self.budgets
@@ -195,13 +227,15 @@ struct Scheduler {
 }
 
 impl Drop for Scheduler {
-    /// A master that no longer leads has no pending pods.
+    /// Sets the metrics of pending pods to zero, because a master that is no longer the leader has
+    /// no pods to schedule.
     fn drop(&mut self) {
         metrics::set_pending_pod_counts(Queue::default().pod_counts_by_state());
     }
 }
 
 impl Scheduler {
+    /// Creates a scheduler with an empty cache, and starts the task that writes its Events.
     fn new(client: Client, updates_tx: mpsc::Sender<Update>) -> Self {
         let options = RecorderOptions {
             queue: MAX_UNWRITTEN_EVENTS,
@@ -233,7 +267,8 @@ impl Scheduler {
         }
     }
 
-    /// Alternates between rounds and updates, until the cache has to be rebuilt.
+    /// Alternates between scheduling pods and applying updates. Returns only when the cache must be
+    /// rebuilt.
     async fn run_main_loop(
         &mut self,
         mut updates_rx: mpsc::Receiver<Update>,
@@ -298,8 +333,11 @@ impl Scheduler {
         }
     }
 
-    /// One round: schedules the active pods, and those that recent changes may help.
-    /// Returns the time at which the next round is due.
+    /// Runs one round of scheduling. The round schedules the active pods, and the unschedulable
+    /// pods that recent changes may help.
+    ///
+    /// Returns the time at which the next round is due, or `None` if no pod is waiting for a timer
+    /// or an attempt.
     async fn run_round(&mut self) -> Result<Option<Instant>, RebuildReason> {
         // Activate the pods whose timers have expired.
         let now = Instant::now();
@@ -326,7 +364,8 @@ impl Scheduler {
         if self.queue.has_active_pods() { Ok(Some(now)) } else { Ok(next_timer) }
     }
 
-    /// Requeues the unschedulable pods that the recent changes may help.
+    /// Gives another attempt to the unschedulable pods that the recent changes in the cluster may
+    /// help.
     fn requeue_unschedulable_pods(&mut self, now: Instant) {
         let changes = self.changes.kinds;
         if changes == Changes::NONE {
@@ -346,7 +385,8 @@ impl Scheduler {
         self.queue.requeue_after_changes(changes, now, may_fit);
     }
 
-    /// Schedules active pods until none is left or the round is over.
+    /// Schedules one active pod after another, until no pod is active or the round's time is used
+    /// up.
     async fn schedule_active_pods(&mut self) -> Result<(), RebuildReason> {
         let round_start = Instant::now();
         let mut refused_replicas = RefusedReplicas::default();
@@ -380,7 +420,9 @@ impl Scheduler {
         Ok(())
     }
 
-    /// The scheduling cycle for the most important pod. Returns its result for the metrics.
+    /// Makes one attempt to schedule `pod`. Kubernetes calls such an attempt a *scheduling cycle*.
+    ///
+    /// Returns the result as a label for the metrics: `scheduled` or `unschedulable`.
     fn schedule_one(
         &mut self,
         pod: Arc<PodInfo>,
@@ -428,7 +470,8 @@ impl Scheduler {
         "scheduled"
     }
 
-    /// Removes a bound or assumed pod from the cache, and ends its nomination.
+    /// Frees all room that the pod with this UID has in the cache, whether the pod is bound,
+    /// assumed or nominated.
     fn free_room_of_pod(&mut self, uid: &str) {
         self.displaced_nominees.remove(uid);
         let was_nominated = self.cluster.withdraw(uid).is_some();
@@ -439,8 +482,10 @@ impl Scheduler {
         }
     }
 
-    /// Puts the pod on its node in the cache. Returns the choices for its claims, if it must
-    /// wait for those.
+    /// Adds `pod` to its chosen node in the cache, before the binding is written.
+    ///
+    /// Returns `None` if the pod can be bound at once. If the pod must first wait for its claims,
+    /// returns the volumes or nodes that were chosen for these claims.
     fn assume_pod(&mut self, pod: &PodInfo, placement: Placement) -> Option<Vec<Choice>> {
         self.displaced_nominees.remove(&pod.uid);
         let node = placement.node.clone();
@@ -457,7 +502,8 @@ impl Scheduler {
         volume_choices
     }
 
-    /// Writes the binding of an assumed pod in the background.
+    /// Starts a background task that writes the binding of an assumed pod. If the binding fails,
+    /// the task tells the main loop.
     fn start_binding(&mut self, pod: Arc<PodInfo>, node: String) {
         let updates_tx = self.updates_tx.clone();
         self.writes.start_write(WriteLane::Normal, pod, |binder, pod| async move {
@@ -465,20 +511,21 @@ impl Scheduler {
                 Ok(()) => info!(pod = %pod.name, namespace = %pod.namespace, %node, "bound"),
                 Err(error) => {
                     debug!(pod = %pod.name, namespace = %pod.namespace, %node, error = chain(&error), "binding refused");
-                    // The watch reports its node or its deletion.
+                    // If the pod already has a node or was deleted, the watch will report that
+                    // change, so the pod needs no further attempt.
                     if binder.is_bound_or_gone(&pod, &error).await {
                         return;
                     }
                     let note = format!("Binding to {node} rejected: {}", chain(&error));
                     binder.record_failed_scheduling(&pod, note);
-                    // A closed channel means that the scheduler is stopping.
+                    // Sending fails only if the scheduler is stopping, so the error can be ignored.
                     let _ = updates_tx.send(Update::BindingFailed(pod)).await;
                 }
             }
         });
     }
 
-    /// Marks the pod as unschedulable, and reports why.
+    /// Marks `pod` as unschedulable in the queue, and reports the `reasons` in the pod's status.
     fn refuse_pod(
         &mut self,
         pod: &Arc<PodInfo>,
@@ -496,7 +543,8 @@ impl Scheduler {
         self.report_if_changed(pod, reasons.message_with_note(&note), nomination);
     }
 
-    /// Writes a new message or nomination to the pod.
+    /// Writes `message` and the change of `nomination` to the pod's status in the background.
+    /// Nothing is written if the message was already reported and the nomination does not change.
     fn report_if_changed(
         &mut self,
         pod: &Arc<PodInfo>,
@@ -516,7 +564,7 @@ impl Scheduler {
     }
 }
 
-/// Changes that may make a refused pod schedulable.
+/// Works out which changes in the cluster may help a pod that is unschedulable for these `reasons`.
 fn queueing_hint_for(reasons: &Unschedulable) -> QueueingHint {
     let refusals = &reasons.refusals;
     let is_node_local = !refusals.is_empty() && refusals.keys().all(Refusal::is_node_local);

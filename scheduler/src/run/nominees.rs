@@ -1,7 +1,12 @@
-//! Carries out preemptions: evicts the victims, and keeps their room for the nominee.
+//! Carries out preemptions: evicts the victims, and reserves their room for the preempting pod.
 //!
-//! A nominee is a pod with a nominated node. It stays with that node while room is coming there.
-//! Each move would wake the other nominees, which might move in turn.
+//! If no node fits an important pod, the scheduler may evict pods of a lower priority. These
+//! *victims* take time to terminate, and other pods must not take their room in the meantime. So
+//! the preempting pod is *nominated* for the victims' node, which reserves the room. Such a pod is
+//! called a *nominee*. The module `preempt` chooses the victims, and this file acts on that choice.
+//!
+//! A nominee keeps its node for as long as terminating pods are making room there. If a nominee
+//! moved to another node, the other nominees would be tried again, and might move too.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -36,8 +41,8 @@ pub(super) enum PreemptionOutcome {
 }
 
 impl Scheduler {
-    /// Makes room for a pod that no node fits. If that is impossible, returns the
-    /// reasons, and the changes that may help.
+    /// Tries to make room for `pod`, which fits on no node for the given `reasons`.
+    /// `nominated_node` is the node for which the pod was nominated before this attempt.
     pub(super) fn try_preemption(
         &mut self,
         pod: &Arc<PodInfo>,
@@ -80,8 +85,7 @@ impl Scheduler {
             || terminating_pods_free_enough_room(pod, node, &mut self.placer, &self.cluster)
     }
 
-    /// Changes that may help after a failed preemption. If some node had enough victims, a rule
-    /// about other nodes or volumes was in the way, which the refusals do not show.
+    /// Works out which changes in the cluster may help `pod` after its preemption has failed.
     fn hint_after_failed_preemption(&self, pod: &PodInfo, reasons: &Unschedulable) -> QueueingHint {
         let cluster = &self.cluster;
         let hint = queueing_hint_for(reasons);
@@ -98,7 +102,11 @@ impl Scheduler {
         hint
     }
 
-    /// The change in the API for a pod for which no room is kept any more.
+    /// Handles a pod for which no room is reserved any more, and returns the change that the pod's
+    /// `status.nominatedNodeName` needs.
+    ///
+    /// The field must be cleared if the pod had a `nominated_node` before this attempt, or if a pod
+    /// with a higher priority has displaced the pod.
     pub(super) fn end_nomination(
         &mut self,
         pod: &PodInfo,
@@ -133,7 +141,8 @@ impl Scheduler {
         }
     }
 
-    /// Keeps the room of the victims for `pod` and evicts them.
+    /// Carries out a planned preemption: reserves the room of the victims for `pod`, and starts to
+    /// evict the victims.
     fn apply_preemption(&mut self, pod: &Arc<PodInfo>, plan: Preemption, reasons: &Unschedulable) {
         let Preemption { node, victims } = plan;
 
@@ -183,7 +192,7 @@ impl Scheduler {
             for victim in victims {
                 if let Err(error) = binder.evict(&victim, &pod, &node).await {
                     warn!(pod = %victim.name, namespace = %victim.namespace, error = chain(&error), "cannot preempt a pod");
-                    // A closed channel means that the scheduler is stopping.
+                    // Sending fails only if the scheduler is stopping, so the error can be ignored.
                     let _ = updates_tx.send(Update::EvictionFailed(pod.clone(), victim)).await;
                 }
             }

@@ -1,9 +1,13 @@
-//! Quarantine of objects on which the scheduler has panicked.
+//! Keeps one object that causes a panic from stopping the whole scheduler.
 //!
-//! After a panic the scheduler rebuilds its state from new lists. It would meet the same
-//! object again and never get to the others, so it leaves that object out for a growing
-//! time, and then rebuilds its state with it. If a bound pod is left out, its node seems to
-//! have more room than it has; the node's agent refuses what does not fit.
+//! After a panic, the scheduler rebuilds its cache from new lists. It would then meet the same
+//! object again, panic again, and never reach the other pods. So the object is put into
+//! *quarantine*, which means that the scheduler ignores the object. When the quarantine is over,
+//! the scheduler rebuilds its cache with the object. Each further panic makes the quarantine
+//! longer.
+//!
+//! While a bound pod is in quarantine, its node seems to have more room than it really has. The
+//! node's agent rejects the pods that do not fit.
 
 use std::collections::HashMap;
 
@@ -14,27 +18,33 @@ use tokio::time::Instant;
 
 use crate::pod_info::{PodInfo, controlling_owner};
 
-/// An object that the scheduler works on.
+/// Identifies an object that the scheduler is working on, so that the object can be quarantined if
+/// the work panics.
 #[derive(Debug)]
 pub(super) struct QuarantineSubject {
-    /// Its uid. Pending replicas share that of their owner, since they fail alike.
+    /// The key under which the object is quarantined, which is usually the object's UID. Pending
+    /// replicas use the UID of their owner, because all of them would cause the same panic.
     key: String,
-    /// Kind, namespace and name.
+    /// A description of the object for the log, with its kind, namespace and name.
     pub(super) name: String,
 }
 
 impl QuarantineSubject {
+    /// Identifies the attempt to choose a node for a pending `pod`.
     pub(super) fn for_placement(pod: &PodInfo) -> Self {
         let key = pod.owner.as_ref().unwrap_or(&pod.uid).clone();
         Self { key, name: format!("placement of Pod {}/{}", pod.namespace, pod.name) }
     }
 
+    /// Identifies an API object of any kind. Returns `None` if the object has no UID.
     pub(super) fn for_object<K: Resource<DynamicType = ()>>(object: &K) -> Option<Self> {
         let namespace = object.meta().namespace.as_deref().unwrap_or_default();
         let name = format!("{} {namespace}/{}", K::kind(&()), object.name_any());
         Some(Self { key: object.uid()?, name })
     }
 
+    /// Identifies a pod from a watch event or a question. A pending pod is quarantined together
+    /// with the other pending pods of its owner.
     pub(super) fn for_pod(pod: &Pod) -> Option<Self> {
         let mut subject = Self::for_object(pod)?;
 

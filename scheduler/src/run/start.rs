@@ -1,4 +1,10 @@
-//! Starts the scheduler with its watches, and again with empty caches after a panic.
+//! Starts the scheduler and its watches, and restarts them when the cache must be rebuilt.
+//!
+//! The main loop needs a constant stream of updates about the cluster. So each kind of object gets
+//! a task that watches the kind, and sends every event to the main loop through one shared channel.
+//!
+//! After a panic, the cache may be inconsistent. The scheduler does not try to repair the cache. It
+//! starts again with an empty cache and new watches, which list all objects again.
 
 use kube::runtime::watcher;
 use kube::{Client, Resource};
@@ -14,7 +20,8 @@ use super::writes::BoxedTask;
 use super::{Questions, RebuildReason, Scheduler, UPDATE_CHANNEL_CAPACITY, Update};
 use crate::volumes::csi::CsiChange;
 
-/// Schedules until cancelled.
+/// Runs the scheduler until `cancel` is cancelled. The scheduler also answers the `questions` of
+/// users about its decisions.
 pub async fn run(
     client: Client,
     mut questions: Questions,
@@ -137,7 +144,7 @@ impl OptionalWatches {
     }
 }
 
-/// Starts `watch` once it is `needed`.
+/// Returns a task that waits until the token `needed` is cancelled, and then runs `watch`.
 fn start_when_needed(
     needed: CancellationToken,
     watch: impl Future<Output = ()> + Send + 'static,
@@ -148,7 +155,7 @@ fn start_when_needed(
     })
 }
 
-/// Passes the changes of CSI's kinds to the main loop.
+/// Watches the four kinds of CSI, and sends their events to the main loop.
 async fn watch_csi_kinds(client: Client, updates_tx: mpsc::Sender<Update>) {
     let all = watcher::Config::default;
     let drivers = watch_kind(
@@ -181,7 +188,8 @@ async fn watch_csi_kinds(client: Client, updates_tx: mpsc::Sender<Update>) {
     }
 }
 
-/// Passes the changes of one kind to the main loop.
+/// Returns a task that watches the objects of kind `K`. The task converts each event with
+/// `to_update`, and sends the result to the main loop.
 fn watch_kind<K>(
     client: Client,
     config: watcher::Config,
@@ -204,7 +212,8 @@ where
     catch_watch_panic(K::plural(&()).into_owned(), Box::pin(watch))
 }
 
-/// Ends after a panic of the watch, which restarts the scheduler.
+/// Wraps a watch so that a panic in the watch is logged and finishes the task. The scheduler
+/// restarts when the task finishes. `resource` is the name of the watched resource for the log.
 fn catch_watch_panic(resource: String, watch: BoxedTask) -> BoxedTask {
     Box::pin(async move {
         let _ = guard(Work::Scheduling, || format!("watch of {resource}"), watch).await;

@@ -1,8 +1,13 @@
-//! Runs the scheduler's writes in the background, one at a time for each pod.
+//! Runs the scheduler's API writes in background tasks, so that decisions never wait for the API
+//! server.
 //!
-//! A refusal must not follow the binding, or it marks a bound pod as unschedulable. So each
-//! write first sends its pod's unwritten refusal. Newer refusals replace that one, so that
-//! no queue of them holds up the binding.
+//! Writes for different pods run concurrently, but the writes for one pod run one at a time,
+//! because their order matters. If the report that no node fits a pod were written after the pod's
+//! binding, a bound pod would be marked as unschedulable.
+//!
+//! So each pod has a slot for one unwritten report, and every write for the pod first sends the
+//! report from that slot. A newer report replaces the report in the slot. In this way, no long
+//! queue of reports can delay the binding.
 
 use std::collections::HashMap;
 use std::pin::Pin;
@@ -17,24 +22,27 @@ use super::Update;
 use crate::bind::{Binder, RefusalReport};
 use crate::pod_info::PodInfo;
 
-/// Maximum number of concurrent writes. Further writes wait. Their decisions
-/// are already in the cache, so no pod is scheduled twice.
+/// The maximum number of concurrent writes, not counting preemptions. Further writes wait. The
+/// decisions behind the waiting writes are already in the cache, so no pod is scheduled twice.
 const MAX_CONCURRENT_WRITES: usize = 128;
-/// Maximum number of concurrent preemptions.
+/// The maximum number of preemptions whose evictions are written concurrently.
 const MAX_CONCURRENT_PREEMPTIONS: usize = 8;
 
-/// Background work. Boxed, so that the code that runs it is compiled once.
+/// A future that runs as a background task. The future is boxed so that the code which runs it is
+/// compiled only once, and not for each type of future.
 pub(super) type BoxedTask = Pin<Box<dyn Future<Output = ()> + Send>>;
 
-/// Queue of writes with its own concurrency limit.
+/// Selects the concurrency limit for which a write waits. Writes in one lane do not wait for the
+/// permits of the other lane.
 #[derive(Clone, Copy)]
 pub(super) enum WriteLane {
+    /// The lane for bindings, choices of volumes and status reports.
     Normal,
-    /// Preemptions do not queue behind the bindings of other pods.
+    /// The lane for preemptions, which must not wait behind the bindings of other pods.
     Urgent,
 }
 
-/// Lock and unwritten refusal of one pod, shared by its writes.
+/// The state that all background writes for one pod share.
 #[derive(Default)]
 struct PodWriteState {
     /// The lock that a task holds while it writes, so that the pod's writes run one at a time.
@@ -49,15 +57,18 @@ struct UnwrittenReport {
     refusal: RefusalReport,
 }
 
-/// Writes that are in progress or wait.
+/// The scheduler's API writes that are running or waiting in background tasks.
 pub(super) struct BackgroundWrites {
     binder: Binder,
+    /// The channel through which a task tells the main loop that a report could not be written.
     updates_tx: mpsc::Sender<Update>,
+    /// Limits the number of concurrent writes in the normal lane.
     normal_permits: Arc<Semaphore>,
+    /// Limits the number of concurrent writes in the urgent lane.
     urgent_permits: Arc<Semaphore>,
-    /// Each returns the uid of its pod.
+    /// The tasks of all unfinished writes. Each task returns the UID of the pod for which it wrote.
     tasks: JoinSet<String>,
-    /// The pods that have tasks, by uid.
+    /// The shared write state of each pod that has a task, by the pod's UID.
     pods: HashMap<String, Arc<PodWriteState>>,
 }
 
@@ -73,7 +84,8 @@ impl BackgroundWrites {
         }
     }
 
-    /// Reports why `pod` has no node, before any later write for it.
+    /// Writes the report about why `pod` has no node in the background. The report is written
+    /// before any later write for the same pod.
     pub(super) fn report_refusal(&mut self, pod: &Arc<PodInfo>, mut refusal: RefusalReport) {
         let state = self.pods.entry(pod.uid.clone()).or_default().clone();
         let mut slot = state.unwritten_report.lock();
@@ -89,7 +101,8 @@ impl BackgroundWrites {
         *slot = Some(UnwrittenReport { pod: pod.clone(), refusal });
     }
 
-    /// Starts a write for `pod`.
+    /// Starts a background write for `pod`. The closure `write` receives a [`Binder`] and the pod,
+    /// and returns the future that sends the requests.
     pub(super) fn start_write<W: Future<Output = ()> + Send + 'static>(
         &mut self,
         lane: WriteLane,
@@ -132,13 +145,15 @@ impl BackgroundWrites {
         self.tasks.spawn(subtask(Work::Scheduling, || "a write".into(), task));
     }
 
-    /// Waits for the end of a write, or its panic. `None` if there is no write.
+    /// Waits until one background write has finished. The result is an error if the write panicked.
+    /// Returns `None` at once if there are no writes.
     pub(super) async fn join_next(&mut self) -> Option<Result<(), JoinError>> {
         let result = self.tasks.join_next().await?;
         Some(result.map(|uid| self.forget_pod_if_idle(&uid)))
     }
 
-    /// Collects all writes that have ended. Fails if one has panicked.
+    /// Cleans up after all background writes that have already finished, without waiting for the
+    /// other writes. Fails if a write has panicked.
     pub(super) fn collect_finished(&mut self) -> Result<(), JoinError> {
         while let Some(result) = self.tasks.try_join_next() {
             let uid = result?;
@@ -147,6 +162,7 @@ impl BackgroundWrites {
         Ok(())
     }
 
+    /// Removes the write state of the pod with this UID, unless another task still uses the state.
     fn forget_pod_if_idle(&mut self, uid: &str) {
         // Each of the pod's tasks has a reference to the state, and the map has one more.
         let is_idle = self.pods.get(uid).is_some_and(|state| Arc::strong_count(state) == 1);
@@ -155,6 +171,7 @@ impl BackgroundWrites {
         }
     }
 
+    /// Returns the number of write tasks that have not been collected yet.
     #[cfg(test)]
     pub(super) fn len(&self) -> usize {
         self.tasks.len()
@@ -173,9 +190,12 @@ mod tests {
     use crate::queue::ReportKind;
     use crate::testing::pod;
 
-    /// The status of a patch, and a channel whose end answers it.
+    /// A status patch that the fake API server has received, with a channel. The server responds to
+    /// the patch when the test drops the channel.
     type ReceivedPatch = (Value, oneshot::Sender<()>);
 
+    /// Creates background writes that use a fake API server. The receiver yields each status patch
+    /// that the server gets.
     fn writes_with_fake_api() -> (BackgroundWrites, mpsc::Receiver<ReceivedPatch>) {
         let (patches_tx, patches_rx) = mpsc::channel(8);
         let api = tower::service_fn(move |request: http::Request<Body>| {

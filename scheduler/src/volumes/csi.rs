@@ -1,5 +1,5 @@
-//! Limits of CSI drivers: the number of volumes on a node (upstream's `NodeVolumeLimits`), and
-//! the free storage for new ones.
+//! Checks the limits of CSI drivers: how many volumes a node can attach (Kubernetes' plug-in
+//! `NodeVolumeLimits`), and how much storage is free for new volumes.
 
 use std::collections::{HashMap, HashSet};
 
@@ -13,7 +13,7 @@ use skiff_client::{Change, Key};
 use super::{Volumes, Wants, claim_annotation, claims_of, volume_name};
 use crate::node_info::NodeInfo;
 
-/// A change of one of the kinds that describe drivers.
+/// A change from the watch of one of the four kinds of objects that describe CSI drivers.
 pub(crate) enum CsiChange {
     Driver(Box<Change<CSIDriver>>),
     Node(Box<Change<CSINode>>),
@@ -21,19 +21,22 @@ pub(crate) enum CsiChange {
     Attachment(Box<Change<VolumeAttachment>>),
 }
 
+/// The scheduler's cache of the limits, capacities and attached volumes of CSI drivers.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct CsiCache {
-    /// The drivers that publish their capacity.
+    /// The CSI drivers that publish their free storage in CSIStorageCapacity objects.
     drivers_with_capacity: GroupedWatchCache<()>,
-    /// For each node, the greatest number of volumes by driver.
+    /// For each node, the maximum number of volumes that each driver can attach to the node.
     volume_limits: GroupedWatchCache<HashMap<String, usize>>,
-    /// Nodes and the size of the largest new volume there, with the class in place of a namespace.
+    /// The CSIStorageCapacity objects, grouped by StorageClass. Each entry contains a selector for
+    /// nodes, and the size of the largest volume that can be created for these nodes.
     capacities: GroupedWatchCache<(LabelSelector, Quantity)>,
-    /// The names of attached volumes, with the node in place of a namespace.
+    /// The names of the attached PersistentVolumes, grouped by the name of their node.
     attachments: GroupedWatchCache<String>,
 }
 
 impl CsiCache {
+    /// Applies a change from one of the watches, and keeps only the data that scheduling needs.
     pub(crate) fn apply(&mut self, change: CsiChange) {
         let key_in_group =
             |group: &str, uid: &Option<String>| Key::new(group, uid.as_deref().unwrap_or_default());
@@ -67,6 +70,7 @@ impl CsiCache {
         }
     }
 
+    /// Returns `true` if the watches have delivered the complete lists of all four kinds.
     pub(crate) fn is_listed(&self) -> bool {
         self.drivers_with_capacity.is_listed
             && self.volume_limits.is_listed
@@ -75,12 +79,16 @@ impl CsiCache {
     }
 }
 
-/// A driver, and a handle or the uid of a claim that has no volume yet.
+/// Identifies a CSI volume by the name of its driver and its volume handle. For a claim that has no
+/// volume yet, the claim's UID replaces the handle.
 type CsiVolumeId<'a> = (&'a str, &'a str);
 
 impl Volumes {
-    /// Whether the volumes that are new to the node would exceed a driver's limit. A volume
-    /// counts once, and until it is detached.
+    /// Returns `true` if the pod's volumes would raise the number of volumes on `node` above the
+    /// limit of a CSI driver.
+    ///
+    /// A volume counts only once, even if several pods use it. It keeps counting until it is
+    /// detached from the node.
     pub(super) fn exceeds_volume_limit(&self, wants: &Wants<'_>, node: &NodeInfo) -> bool {
         let Some(limits) = self.csi.volume_limits.get(node.name()) else { return false };
         if limits.is_empty() {
@@ -114,6 +122,8 @@ impl Volumes {
         false
     }
 
+    /// Returns the ID of the claim's volume. If the claim has no known volume yet, the ID consists
+    /// of the provisioner and the claim's UID.
     fn csi_volume_id_of_claim<'a>(
         &'a self,
         claim: &'a PersistentVolumeClaim,
@@ -128,8 +138,8 @@ impl Volumes {
         }
     }
 
-    /// Whether the driver has room for the claim on the node, if it publishes that. With a
-    /// selected node, the room may have gone to this very claim.
+    /// Returns `true` if the claim's CSI driver has enough free storage to create the claim's
+    /// volume for `node`. Also returns `true` if the driver does not publish its capacity.
     pub(super) fn has_storage_capacity(
         &self,
         claim: &PersistentVolumeClaim,
@@ -162,16 +172,19 @@ impl Volumes {
     }
 }
 
+/// Returns the driver and the handle of a volume, or `None` if it is not a CSI volume.
 fn csi_volume_id(volume: &PersistentVolume) -> Option<CsiVolumeId<'_>> {
     skiff_api::csi::source(volume)
         .map(|source| (source.driver.as_str(), source.volume_handle.as_str()))
 }
 
-/// Projections of one kind, under keys of the caller's choice.
+/// A cache that stores one small value for each watched object of one kind. The caller chooses the
+/// key of each value, and can use the key's namespace to group the values.
 #[derive(Debug, Clone)]
 struct GroupedWatchCache<V> {
-    /// By the key's namespace, then by its name.
+    /// The cached values, by their group (the key's namespace) and then by the key's name.
     groups: HashMap<String, HashMap<String, V>>,
+    /// Whether the watch has delivered the complete list of objects.
     is_listed: bool,
 }
 
@@ -182,6 +195,8 @@ impl<V> Default for GroupedWatchCache<V> {
 }
 
 impl<V> GroupedWatchCache<V> {
+    /// Applies a change from the watch. `to_entry` converts an object into its key and its value.
+    /// If the value is `None`, the object is not cached.
     fn apply<K>(&mut self, change: Change<K>, to_entry: impl FnOnce(K) -> (Key, Option<V>)) {
         match change {
             Change::Listing => *self = Self::default(),
@@ -207,12 +222,12 @@ impl<V> GroupedWatchCache<V> {
         }
     }
 
-    /// The projection of an object without a namespace.
+    /// Returns the cached value for the cluster-scoped object with this `name`.
     fn get(&self, name: &str) -> Option<&V> {
         self.groups.get("")?.get(name)
     }
 
-    /// The projections of one group, in no order.
+    /// Returns the cached values of one `group`, in no particular order.
     fn values_in_group(&self, group: &str) -> impl Iterator<Item = &V> {
         self.groups.get(group).into_iter().flat_map(HashMap::values)
     }

@@ -1,14 +1,17 @@
-//! Volume topology: finds nodes on which the claims of a pod can be used.
+//! Finds the nodes on which a pod's PersistentVolumeClaims can be used, and chooses volumes for the
+//! claims that are not bound yet.
 //!
-//! A bound claim can be used where its volume is accessible. A claim that waits
-//! for its first pod (`WaitForFirstConsumer`) can be used where a free volume
-//! exists or its class can provision one. The scheduler writes its choice as
-//! the volume's `claimRef`, or as the claim's annotation with the selected
-//! node, and binds the pod once its claims are bound. Until a watch confirms
-//! the choice, it is assumed here, so that no other claim gets the same volume
-//! and no other pod moves the claim to another node.
+//! A bound claim can be used on the nodes from which its volume is accessible. A claim with the
+//! binding mode `WaitForFirstConsumer` waits for its first pod. Such a claim can be used on a node
+//! where a free volume exists, or where the claim's StorageClass can provision a volume.
 //!
-//! The rules and messages are those of upstream's plug-ins `VolumeBinding` and
+//! The scheduler writes its choice either as the volume's `claimRef`, or as an annotation on the
+//! claim that specifies the selected node. It binds the pod only after all claims of the pod are
+//! bound. Until a watch confirms the choice, this module assumes that the choice was written. This
+//! prevents another claim from getting the same volume, and another pod from moving the claim to
+//! another node.
+//!
+//! The rules and the messages are those of Kubernetes' plug-ins `VolumeBinding` and
 //! `VolumeRestrictions`.
 
 pub(crate) mod csi;
@@ -34,44 +37,50 @@ use crate::pod_info::PodInfo;
 /// A claim's namespace and name.
 pub type ClaimKey = (String, String);
 
-/// Claims, volumes and classes of the cluster, and assumed choices.
+/// The scheduler's cache of PersistentVolumeClaims, PersistentVolumes and StorageClasses. It also
+/// contains the scheduler's choices for claims that no watch has confirmed yet.
 #[derive(Debug, Clone, Default)]
 pub struct Volumes {
     claims: HashMap<ClaimKey, Arc<PersistentVolumeClaim>>,
     volumes: BTreeMap<String, Arc<PersistentVolume>>,
     classes: HashMap<String, Arc<StorageClass>>,
     assumed: HashMap<ClaimKey, AssumedChoice>,
-    /// Nodes that Skiff's provisioner rejects, since they name no directory for volumes.
+    /// The nodes that have no annotation with a directory for local volumes. Skiff's local
+    /// provisioner rejects these nodes.
     nodes_without_directory: BTreeSet<String>,
     pub(crate) csi: CsiCache,
+    /// A summary of the Events about each unbound claim, by the claim's namespace and UID.
     events: HashMap<(String, String), ClaimEvents>,
 }
 
-/// Node and volume chosen for a claim, not yet confirmed by a watch.
+/// The node and the volume that the scheduler chose for a claim. No watch has confirmed this choice
+/// yet.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct AssumedChoice {
     node: String,
+    /// The name of the chosen free volume, or `None` if a new volume will be provisioned.
     volume: Option<String>,
 }
 
-/// Choice of a volume or node for a claim, to be written to the API.
+/// The scheduler's decision on how an unbound claim gets its volume. The decision must still be
+/// written to the API.
 #[derive(Debug, Clone)]
 pub enum Choice {
-    /// Reserves this free volume for the claim.
+    /// Reserves an existing free volume for the claim.
     Take(Arc<PersistentVolumeClaim>, Arc<PersistentVolume>),
-    /// Lets the provisioner create a volume on the node.
+    /// Lets the provisioner create a new volume for the claim, on the node with this name.
     Provision(Arc<PersistentVolumeClaim>, String),
 }
 
 impl Choice {
-    /// The claim of the choice.
+    /// Returns the namespace and name of the claim that this choice is for.
     pub fn claim(&self) -> ClaimKey {
         let (Self::Take(claim, _) | Self::Provision(claim, _)) = self;
         claim_key(claim)
     }
 }
 
-/// The reason why no node can meet a claim of a pod.
+/// A problem with one of a pod's claims that keeps the pod from running on any node.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ClaimError {
     #[error("could not find {kind} \"{key}\"")]
@@ -92,22 +101,25 @@ pub(crate) enum ClaimError {
     Unbound,
 }
 
-/// Requirements of a pod's claims.
+/// The requirements that a pod's PersistentVolumeClaims place on the pod's node.
 #[derive(Debug, Default)]
 pub struct Wants<'a> {
+    /// The volumes of the claims that are already bound.
     bound_volumes: Vec<&'a PersistentVolume>,
+    /// The unbound claims that wait until a node is chosen (`WaitForFirstConsumer`).
     waiting_claims: Vec<&'a Arc<PersistentVolumeClaim>>,
-    /// Other pods that use a claim with the access mode `ReadWriteOncePod`.
+    /// The other pods that use one of this pod's claims with the access mode `ReadWriteOncePod`.
     conflicting_pods: Vec<&'a Arc<PodInfo>>,
 }
 
 impl Wants<'_> {
-    /// Whether the pod has no claims.
+    /// Returns `true` if the pod has no PersistentVolumeClaims.
     pub fn is_empty(&self) -> bool {
         self.bound_volumes.is_empty() && self.waiting_claims.is_empty()
     }
 
-    /// Whether the pod must wait for claims after its node is chosen.
+    /// Returns `true` if the pod has unbound claims. After a node is chosen, the pod must wait
+    /// until these claims are bound.
     pub fn must_wait(&self) -> bool {
         !self.waiting_claims.is_empty()
     }
@@ -122,15 +134,20 @@ fn claim_annotation<'a>(claim: &'a PersistentVolumeClaim, key: &str) -> Option<&
     claim.metadata.annotations.as_ref()?.get(key).map(String::as_str)
 }
 
+/// Returns the name of the volume that the claim refers to (`spec.volumeName`), unless the name is
+/// empty.
 fn volume_name(claim: &PersistentVolumeClaim) -> Option<&str> {
     claim.spec.as_ref()?.volume_name.as_deref().filter(|name| !name.is_empty())
 }
 
+/// Returns the UID of the claim for which the volume is reserved (`spec.claimRef.uid`).
 fn reserving_claim_uid(volume: &PersistentVolume) -> Option<&str> {
     let claim_ref = volume.spec.as_ref()?.claim_ref.as_ref()?;
     claim_ref.uid.as_deref().filter(|uid| !uid.is_empty())
 }
 
+/// Returns `true` if the claim refers to a volume, and an annotation shows that the binding is
+/// complete.
 pub(crate) fn is_bound(claim: &PersistentVolumeClaim) -> bool {
     volume_name(claim).is_some() && claim_annotation(claim, BIND_COMPLETED).is_some()
 }
@@ -139,7 +156,7 @@ fn is_lost(claim: &PersistentVolumeClaim) -> bool {
     claim.status.as_ref().and_then(|status| status.phase.as_deref()) == Some("Lost")
 }
 
-/// The claims of a pod.
+/// Returns the namespace and name of each PersistentVolumeClaim that `pod` uses.
 pub fn claims_of(pod: &PodInfo) -> impl Iterator<Item = ClaimKey> {
     let volumes = pod.spec.volumes.iter().flatten();
     let names = volumes.filter_map(|volume| claim_name(&pod.name, volume));
@@ -147,8 +164,8 @@ pub fn claims_of(pod: &PodInfo) -> impl Iterator<Item = ClaimKey> {
 }
 
 impl Volumes {
-    /// Adds or replaces a claim. Its assumed choice ends when the claim is
-    /// bound, or when the provisioner rejects the node.
+    /// Adds or replaces a claim. The assumed choice for the claim is dropped when the claim is
+    /// bound, or when the provisioner rejects the selected node.
     pub fn upsert_claim(&mut self, claim: PersistentVolumeClaim) {
         let key = claim_key(&claim);
         // A provisioner rejects the selected node by removing the claim's annotation.
@@ -166,7 +183,7 @@ impl Volumes {
         self.claims.insert(key, Arc::new(claim));
     }
 
-    /// Removes a claim.
+    /// Removes a claim, together with its assumed choice and its recorded Events.
     pub fn remove_claim(&mut self, claim: &PersistentVolumeClaim) {
         let key = claim_key(claim);
         self.assumed.remove(&key);
@@ -174,7 +191,8 @@ impl Volumes {
         self.claims.remove(&key);
     }
 
-    /// Adds or replaces a volume. Its assumed choice ends when its reservation does.
+    /// Adds or replaces a volume. If the volume is no longer reserved for the same claim, the
+    /// assumed choice of this volume is dropped.
     pub fn upsert_volume(&mut self, volume: PersistentVolume) {
         let name = volume.metadata.name.clone().unwrap_or_default();
         let old_volume = self.volumes.get(&name);
@@ -187,24 +205,25 @@ impl Volumes {
         self.volumes.insert(name, Arc::new(volume));
     }
 
-    /// Removes a volume.
+    /// Removes a volume, and drops the assumed choices of that volume.
     pub fn remove_volume(&mut self, volume: &PersistentVolume) {
         self.assumed.retain(|_, assumed| assumed.volume != volume.metadata.name);
         self.volumes.remove(volume.metadata.name.as_deref().unwrap_or_default());
     }
 
-    /// Adds or replaces a class.
+    /// Adds or replaces a StorageClass.
     pub fn upsert_class(&mut self, class: StorageClass) {
         let name = class.metadata.name.clone().unwrap_or_default();
         self.classes.insert(name, Arc::new(class));
     }
 
-    /// Removes a class.
+    /// Removes a StorageClass.
     pub fn remove_class(&mut self, class: &StorageClass) {
         self.classes.remove(class.metadata.name.as_deref().unwrap_or_default());
     }
 
-    /// Notes whether the node can keep local volumes. Returns whether that has changed.
+    /// Records whether the node has a directory for local volumes. Returns `true` if this changes
+    /// the set of nodes without a directory.
     pub(crate) fn upsert_node(&mut self, node: &Node) -> bool {
         let name = node.metadata.name.as_deref().unwrap_or_default();
         let annotations = node.metadata.annotations.as_ref();
@@ -219,24 +238,26 @@ impl Volumes {
         self.nodes_without_directory.remove(name);
     }
 
-    /// Removes all claims before a new list, and the assumed choices: their end may be missed.
+    /// Removes all claims before the claims are listed again. The assumed choices are removed too,
+    /// because the watch may have missed the change that ends an assumption.
     pub fn clear_claims(&mut self) {
         self.claims.clear();
         self.assumed.clear();
     }
 
-    /// Removes all volumes and the assumed choices.
+    /// Removes all volumes and all assumed choices, before the volumes are listed again.
     pub fn clear_volumes(&mut self) {
         self.volumes.clear();
         self.assumed.clear();
     }
 
-    /// Removes all classes.
+    /// Removes all StorageClasses.
     pub fn clear_classes(&mut self) {
         self.classes.clear();
     }
 
-    /// Assumes the choices until a watch confirms them.
+    /// Records the `choices` for a pod on `node` in the cache, so that other decisions respect them
+    /// until a watch confirms them.
     pub fn assume(&mut self, node: &str, choices: &[Choice]) {
         for choice in choices {
             let volume = match choice {
@@ -247,20 +268,23 @@ impl Volumes {
         }
     }
 
-    /// Drops assumed choices that could not be written.
+    /// Drops the assumed choices for these `claims`, after the choices could not be written to the
+    /// API.
     pub fn forget_assumed(&mut self, claims: impl IntoIterator<Item = ClaimKey>) {
         for claim in claims {
             self.assumed.remove(&claim);
         }
     }
 
-    /// Whether there is an assumed choice for one of the pod's claims.
+    /// Returns `true` if one of the pod's claims has a choice that no watch has confirmed yet.
     pub fn has_assumed(&self, pod: &PodInfo) -> bool {
         claims_of(pod).any(|claim| self.assumed.contains_key(&claim))
     }
 
-    /// Whether one of the pod's claims is still getting its volume. The watches may show a bound
-    /// claim before its new volume.
+    /// Returns `true` if one of the pod's claims is still getting its volume.
+    ///
+    /// This includes a bound claim whose volume is not in the cache yet, because the watches may
+    /// deliver the bound claim before its new volume.
     pub(crate) fn has_claim_being_bound(&self, pod: &PodInfo) -> bool {
         if self.has_assumed(pod) {
             return true;
@@ -272,8 +296,11 @@ impl Volumes {
         })
     }
 
-    /// Returns the requirements of the pod's claims, or the reason why no node
-    /// can meet them. `pods` are all that have a node, and the nominees that go first.
+    /// Returns what the claims of `pod` require of a node. The error is the reason why no node can
+    /// meet these requirements.
+    ///
+    /// `pods` are the pods that could already use a `ReadWriteOncePod` claim: all pods that have a
+    /// node, and the nominees that have at least the priority of `pod`.
     pub(crate) fn claim_requirements_among<'a>(
         &'a self,
         pod: &PodInfo,
@@ -329,6 +356,8 @@ impl Volumes {
         Ok(volume)
     }
 
+    /// Returns the claim with this `key`. Fails if the claim does not exist, is being deleted, or
+    /// is an ephemeral claim that does not belong to `pod`.
     fn find_usable_claim(
         &self,
         pod: &PodInfo,
@@ -362,13 +391,16 @@ impl Volumes {
         self.classes.get(class_of_claim(claim)?)
     }
 
+    /// Returns `true` if the claim's StorageClass has the binding mode `WaitForFirstConsumer`.
     fn waits_for_first_consumer(&self, claim: &PersistentVolumeClaim) -> bool {
         let class = self.storage_class_of(claim);
         class.is_some_and(|class| class.volume_binding_mode.as_deref() == Some(WAIT_FOR_CONSUMER))
     }
 
-    /// Checks whether the claims can be used on the node, which may lack pods that
-    /// are to be preempted.
+    /// Checks whether a pod's claims can be used on `node`. `wants` are the requirements of these
+    /// claims.
+    ///
+    /// During preemption, `node` may be a simulated node from which the victims were removed.
     pub fn filter(&self, wants: &Wants<'_>, node: &NodeInfo) -> Result<(), Refusal> {
         // A pod that uses a `ReadWriteOncePod` claim blocks the claim, unless preemption has removed
         // that pod from the simulated node.
@@ -399,8 +431,10 @@ impl Volumes {
         Ok(())
     }
 
-    /// Chooses volumes for the waiting claims on the node. A claim with an
-    /// assumed choice needs no other, but must stay on its node unless it is shared.
+    /// Chooses a free or a new volume on `node` for each claim that waits for its first pod.
+    ///
+    /// A claim that already has an assumed choice needs no new choice. Such a claim can be used
+    /// only on its assumed node, unless its volume is shared between nodes.
     pub fn choose(&self, wants: &Wants<'_>, node: &NodeInfo) -> Result<Vec<Choice>, Refusal> {
         let mut choices = Vec::new();
         let mut taken_volumes: BTreeSet<&str> =
@@ -483,19 +517,23 @@ impl Volumes {
         self.volumes.get(volume.metadata.name.as_ref()?)
     }
 
-    /// Whether Skiff has to fill the claim's volume, so that no free one serves. The binder has
-    /// the same rule.
+    /// Returns `true` if Skiff must fill the claim's volume from the claim's `dataSource`, so that
+    /// the claim cannot use an existing free volume. The controller that binds claims has the same
+    /// rule.
     fn must_be_filled_from_data_source(&self, claim: &PersistentVolumeClaim) -> bool {
         let spec = claim.spec.as_ref();
         spec.is_some_and(|spec| spec.data_source.is_some() && spec.selector.is_none())
             && self.storage_class_of(claim).is_some_and(|class| is_built_in(&class.provisioner))
     }
 
-    /// Whether the claim's volume will serve all nodes, whichever is selected for it.
+    /// Returns `true` if the claim's volume will be accessible from all nodes, no matter which node
+    /// is selected for the claim.
     fn is_shared_between_nodes(&self, claim: &PersistentVolumeClaim) -> bool {
         self.storage_class_of(claim).is_some_and(|class| class.provisioner == SHARED_PROVISIONER)
     }
 
+    /// Returns `true` if the claim's StorageClass can provision a volume that a pod on `node` can
+    /// use.
     fn may_provision_on(&self, claim: &PersistentVolumeClaim, node: &NodeInfo) -> bool {
         let selected_node = claim_annotation(claim, SELECTED_NODE);
         let has_other_node = selected_node.is_some_and(|selected| selected != node.name());
@@ -529,12 +567,13 @@ fn is_in_allowed_topologies(class: &StorageClass, node: &NodeInfo) -> bool {
     })
 }
 
-/// Whether the node is in the zone and region that the volume's labels name. A node with
-/// neither label is in all of them.
+/// Returns `true` if `node` is in the zone and the region that the volume's labels specify. A node
+/// that has neither a zone label nor a region label matches every volume.
 fn is_in_volume_zone(volume: &PersistentVolume, node: &NodeInfo) -> bool {
     const ZONE: &str = "topology.kubernetes.io/zone";
     const REGION: &str = "topology.kubernetes.io/region";
-    // Each label with its present name.
+    // The zone and region labels also have deprecated names. Each pair contains a label's name and
+    // the current name of that label.
     let keys = [
         (ZONE, ZONE),
         (REGION, REGION),
@@ -558,7 +597,7 @@ fn is_in_volume_zone(volume: &PersistentVolume, node: &NodeInfo) -> bool {
     keys.into_iter().all(node_matches_label)
 }
 
-/// Whether the volume is accessible from the node.
+/// Returns `true` if `node` satisfies the volume's required node affinity.
 fn is_accessible_from(volume: &PersistentVolume, node: &NodeInfo) -> bool {
     let affinity = volume.spec.as_ref().and_then(|spec| spec.node_affinity.as_ref());
     let required = affinity.and_then(|affinity| affinity.required.as_ref());

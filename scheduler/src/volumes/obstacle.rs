@@ -1,6 +1,8 @@
-//! Finds the claim that keeps a pod from running, with the cause and the fix.
+//! Finds the PersistentVolumeClaim that keeps a pod from running, and describes the cause and the
+//! fix.
 //!
-//! Provisioners report failures only in Events about the claim, so those are read too.
+//! Provisioners report their failures only in Events about the claim, so this module also reads
+//! those Events.
 
 use std::fmt;
 use std::time::Duration;
@@ -16,11 +18,13 @@ use crate::filter::{Refusal, every_refusal};
 use crate::node_info::NodeInfo;
 use crate::pod_info::PodInfo;
 
-/// Time in which a running provisioner announces its work.
+/// A running provisioner is expected to report within this time that it has started on a claim.
+/// After that, the scheduler reports that the provisioner does not respond.
 pub(crate) const START_TIMEOUT: Duration = Duration::from_secs(3);
-/// Time that this work may take before it is reported.
+/// The time that a provisioner may take to create a volume before the scheduler reports the delay.
 pub(crate) const PROVISION_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// A problem with a claim that keeps a pod from running, described for the user.
 pub(crate) struct ClaimObstacle {
     pub(crate) cause: String,
     pub(crate) fix: String,
@@ -32,17 +36,18 @@ impl fmt::Display for ClaimObstacle {
     }
 }
 
-/// The Events about an unbound claim.
+/// A summary of the Events about one unbound claim.
 #[derive(Debug, Clone, Default)]
 pub(super) struct ClaimEvents {
-    /// Whether its provisioner has begun.
+    /// Whether an Event has reported that the provisioner started to create the claim's volume.
     has_provisioning_started: bool,
-    /// The revision and the message of the last warning.
+    /// The resource version and the message of the newest warning Event about the claim.
     last_warning: Option<(u64, String)>,
 }
 
 impl Volumes {
-    /// Notes an Event about a claim. A warning outlasts its Event while the claim is unbound.
+    /// Records a change of an Event about a claim. While the claim is unbound, a warning is
+    /// remembered even after its Event is deleted.
     pub(crate) fn record_event(&mut self, change: &Change<Event>) {
         let (Change::Put(event) | Change::Delete(event)) = change else { return };
         let involved_object = &event.involved_object;
@@ -89,7 +94,8 @@ impl Volumes {
         }
     }
 
-    /// The first obstacle among the pod's claims. `waited` is the time since its node was chosen.
+    /// Returns the first problem with the pod's claims that keeps the pod from running. `waited` is
+    /// the time since the scheduler chose a node for the pod.
     pub(crate) fn find_obstacle(
         &self,
         pod: &PodInfo,
@@ -112,6 +118,8 @@ impl Volumes {
         })
     }
 
+    /// Returns the cause and the fix if an unbound claim has a problem, or `None` if there is
+    /// nothing to report yet. The cause continues a sentence that begins with the claim's name.
     fn diagnose_unbound_claim(
         &self,
         claim: &PersistentVolumeClaim,
@@ -158,14 +166,16 @@ impl Volumes {
         Some((format!("{cause} the provisioner {provisioner}"), fix))
     }
 
-    /// A local volume on a node that is cordoned, not ready or gone.
+    /// Returns the cause and the fix if the claim's local volume is on a node that is cordoned, is
+    /// not ready, or has left the cluster. Returns `None` otherwise.
     fn diagnose_stranded_volume(
         &self,
         claim: &PersistentVolumeClaim,
         pod: &PodInfo,
         nodes: &[NodeInfo],
     ) -> Option<(String, String)> {
-        // A transfer has its own message.
+        // Skip a volume that is being transferred, because the transfer is reported with a separate
+        // message.
         let volume = self.local_volume_of(claim).filter(|volume| blocked(volume).is_none())?;
         let (namespace, name) = claim_key(claim);
         let restore_command =
@@ -201,7 +211,8 @@ impl Volumes {
         Some((format!("has its data on node {name}, which is {state}"), fix))
     }
 
-    /// The commands that bring the pod's local volumes to the node.
+    /// Returns the `skiffctl` commands that move the pod's local volumes to `node`. Volumes that
+    /// are already accessible from the node need no command.
     pub(crate) fn volume_move_commands(&self, pod: &PodInfo, node: &NodeInfo) -> Vec<String> {
         let claims = claims_of(pod).filter_map(|key| self.claims.get(&key));
         let claims_to_move = claims.filter(|claim| {
@@ -210,6 +221,7 @@ impl Volumes {
         claims_to_move.map(|claim| move_command(claim, node.name())).collect()
     }
 
+    /// Returns the claim's volume if Skiff's local provisioner created that volume.
     fn local_volume_of(&self, claim: &PersistentVolumeClaim) -> Option<&PersistentVolume> {
         let volume: &PersistentVolume = self.volumes.get(volume_name(claim)?)?;
         let provisioner = volume.metadata.annotations.as_ref()?.get(PROVISIONED_BY)?;
@@ -217,12 +229,14 @@ impl Volumes {
     }
 }
 
-/// A claim's namespace and uid.
+/// Returns the key under which the Events about a claim are recorded: the claim's namespace and
+/// UID.
 pub(super) fn claim_events_key(claim: &PersistentVolumeClaim) -> (String, String) {
     let (namespace, _) = claim_key(claim);
     (namespace, claim.metadata.uid.clone().unwrap_or_default())
 }
 
+/// Returns the `skiffctl` command that moves the claim's volume to `node`.
 fn move_command(claim: &PersistentVolumeClaim, node: &str) -> String {
     let (namespace, name) = claim_key(claim);
     format!("skiffctl volume move {name} --to {node} -n {namespace}")

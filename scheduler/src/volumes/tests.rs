@@ -1,4 +1,4 @@
-//! Pods with claims on the nodes `a` and `b`.
+//! Tests that place pods with PersistentVolumeClaims in a cluster of two nodes, `a` and `b`.
 
 use k8s_openapi::api::core::v1::Event;
 use serde_json::{Value, json};

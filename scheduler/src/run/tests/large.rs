@@ -1,5 +1,8 @@
-//! Generated clusters of more than 100 nodes. The scheduler with its shortcuts (kept
-//! assessments, refused replicas, selective wake-ups, sampling) must agree with a plain search.
+//! Tests of the scheduler on generated clusters of more than 100 nodes.
+//!
+//! The scheduler takes several shortcuts: it reuses assessments, reuses the refusal of one replica
+//! for the next, retries only the pods that a change can help, and samples the nodes. Its decisions
+//! must still agree with a simple search of all nodes.
 
 use proptest::prelude::*;
 
@@ -9,10 +12,11 @@ use crate::preempt::plan_preemption;
 use crate::sampling::ENOUGH_FITTING_NODES;
 
 const ZONE: &str = "topology.kubernetes.io/zone";
-/// Number of different specs.
+/// The number of different pod specs that these tests generate.
 const SPEC_KIND_COUNT: usize = 6;
 
-/// The spec of the app `app-KIND`. All but the last take a whole node.
+/// Returns the pod spec of the app `app-{kind}`. A pod of any kind except the last requests all CPU
+/// of a node.
 fn spec_of_kind(kind: usize, priority: i32) -> Value {
     let app = |kind: usize| json!({"matchLabels": {"app": format!("app-{kind}")}});
     let term = |kind| json!({"requiredDuringSchedulingIgnoredDuringExecution": [{"labelSelector": app(kind), "topologyKey": ZONE}]});
@@ -31,7 +35,8 @@ fn spec_of_kind(kind: usize, priority: i32) -> Value {
     spec
 }
 
-/// The plain search: all nodes that fit, from a new assessment.
+/// Returns the names of all nodes on which `pod` fits. This is the simple search, which checks
+/// every node and reuses no earlier results.
 fn all_fitting_nodes<'a>(pod: &Arc<PodInfo>, cluster: &'a Cluster) -> Vec<&'a str> {
     let assessment = Assessment::new(pod.clone(), cluster);
     let minimums = assessment.global_minimums();
@@ -42,7 +47,8 @@ fn all_fitting_nodes<'a>(pod: &Arc<PodInfo>, cluster: &'a Cluster) -> Vec<&'a st
     (0..cluster.nodes().len()).filter(fits).map(|index| cluster.nodes()[index].name()).collect()
 }
 
-/// Nodes `nN`, each filled by a pod `old-N`.
+/// Returns a scheduler with this number of `nodes`. Each node `n{index}` is filled by the pod
+/// `old-{index}`.
 fn scheduler_with_full_nodes(nodes: usize) -> Scheduler {
     let mut scheduler = empty_scheduler();
     for index in 0..nodes {
@@ -59,6 +65,7 @@ impl Scheduler {
         self.receive_node(&format!("n{index}"), patch);
     }
 
+    /// Tells the scheduler that the pod `old-{index}` is terminating, if that pod still has a node.
     fn receive_terminating_pod(&mut self, index: usize) {
         let name = format!("old-{index}");
         let Some(node) = self.node_of(&name) else { return };
@@ -68,7 +75,8 @@ impl Scheduler {
         self.receive_pod_json(pod);
     }
 
-    /// Runs rounds, and skips the back-offs, until no pod is active.
+    /// Runs scheduling rounds until no pod is in the active queue. Pods do not wait for their
+    /// back-off.
     async fn run_until_no_pod_is_active(&mut self) {
         for _ in 0..1000 {
             self.run_round().await.unwrap();
@@ -80,7 +88,8 @@ impl Scheduler {
         panic!("the scheduler never rests");
     }
 
-    /// Checks that no node is overcommitted, and that none of `pods` waits without need.
+    /// Checks that no node is overcommitted, and that none of `pods` is pending although it could
+    /// be placed or could preempt other pods.
     fn assert_no_overcommit_or_needless_wait(&self, pods: &[String]) {
         assert!(self.cluster.nodes().iter().all(|node| node.requested.cpu_milli <= 1000));
         let mut cluster = self.cluster.clone();
@@ -97,7 +106,8 @@ impl Scheduler {
         }
     }
 
-    /// Checks the next decision for a pod of this kind.
+    /// Checks that the scheduler's next decision for a pod of this `kind` agrees with the simple
+    /// search.
     fn assert_choice_matches_simple_search(&mut self, kind: usize, priority: i32) {
         let pod =
             pending_pod_json("next", Some(&format!("app-{kind}")), spec_of_kind(kind, priority));
@@ -113,14 +123,15 @@ impl Scheduler {
     }
 }
 
-/// An action, a number that selects its object, and a priority.
+/// One step of a generated test: the number of an action, a number that selects the affected node
+/// or pod, and a pod priority.
 type GeneratedStep = (usize, usize, i32);
 
 async fn run_steps_and_check(nodes: usize, steps: Vec<GeneratedStep>) {
     let mut scheduler = scheduler_with_full_nodes(nodes);
     let mut pods = Vec::<String>::new();
     for (action, number, priority) in steps {
-        // Half of the changes concern the node that some pods select.
+        // Half of the steps change the node `n0`, because some pods can run only on that node.
         let index = if number < 500 { 0 } else { number % nodes };
         let kind = number % SPEC_KIND_COUNT;
         match action {
@@ -192,7 +203,8 @@ async fn a_round_ends_though_pods_are_ready() {
     (0..2000).for_each(|number| {
         scheduler.receive_pending_pod(&format!("p{number}"), None, one_core_spec(10))
     });
-    // Uses up the round when the scheduler first yields.
+    // When the scheduler first yields, this task blocks the thread for the whole duration of a
+    // round.
     tokio::spawn(async { std::thread::sleep(MAX_ROUND_DURATION) });
     let due = scheduler.run_round().await.unwrap().unwrap();
     assert!(scheduler.queue.has_active_pods() && due <= Instant::now());

@@ -1,4 +1,5 @@
-//! Event sequences of pods and nodes, with an API that never answers.
+//! Tests that send sequences of pod and node changes to the scheduler. The fake API server never
+//! responds, so the tests observe the decisions in the scheduler's cache.
 
 mod large;
 
@@ -30,7 +31,8 @@ fn empty_scheduler() -> Scheduler {
     scheduler
 }
 
-/// A pod as the API returns it before it has a node.
+/// Returns the JSON of a pod that has no node yet. `owner` is the name of the pod's ReplicaSet, if
+/// it has one.
 fn pending_pod_json(name: &str, owner: Option<&str>, mut spec: Value) -> Value {
     spec["containers"] = spec.get("containers").cloned().unwrap_or(json!([{"name": "c"}]));
     let owners = owner.map(|uid| {
@@ -68,7 +70,7 @@ impl Scheduler {
         self.apply_update(Update::Node(Box::new(Change::Put(node(name, patch)))));
     }
 
-    /// Runs the scheduler until only retries after minutes are left.
+    /// Runs scheduling rounds until the scheduler has no work that is due within the next minute.
     async fn run_until_idle(&mut self) {
         while let Some(due) = self.run_round().await.unwrap() {
             let wait = due.saturating_duration_since(Instant::now());
@@ -106,7 +108,7 @@ async fn a_pod_is_placed_after_the_pod_of_its_affinity() {
 async fn a_pod_is_placed_after_another_one_reduces_the_skew() {
     let mut scheduler = empty_scheduler();
     scheduler.receive_node("a", json!({}));
-    // Resources for one small pod, but not for "web-2".
+    // Node `b` has enough CPU for one small pod, but not for the pod `web-2`.
     scheduler.receive_node("b", json!({"status": {"allocatable": {"cpu": "100m"}}}));
     let spread = |cpu: &str| {
         json!({
@@ -140,7 +142,7 @@ async fn all_unschedulable_replicas_are_reported_and_placed_later() {
     assert_eq!((scheduler.node_of("web-1"), scheduler.node_of("web-2")), (Some("a"), Some("a")));
 }
 
-/// A node with room for one pod, which `low` has.
+/// Returns a scheduler with one node, `a`. The pod `low` uses all of the node's CPU.
 async fn scheduler_with_full_node() -> Scheduler {
     let mut scheduler = empty_scheduler();
     scheduler.receive_node("a", json!({"status": {"allocatable": {"cpu": "1"}}}));
@@ -150,6 +152,7 @@ async fn scheduler_with_full_node() -> Scheduler {
     scheduler
 }
 
+/// Returns the spec of a pod that requests one core, which fills a small node of these tests.
 fn one_core_spec(priority: i32) -> Value {
     json!({"priority": priority, "containers": [{"name": "c", "resources": {"requests": {"cpu": "1"}}}]})
 }
@@ -162,7 +165,8 @@ async fn the_room_of_a_victim_is_kept_until_the_preemptor_has_it() {
     let victim = scheduler.cluster.pods_by_uid("low").unwrap();
     assert!(victim.terminating && victim.preempted);
     assert_eq!(scheduler.cluster.nominated_node("high"), Some("a"));
-    // The condition of the victim is written before its deletion.
+    // The scheduler writes the victim's condition before it deletes the victim. So the watch first
+    // shows an update in which the victim is not terminating yet.
     scheduler.receive_bound_pod("low", "a", 0);
     assert!(scheduler.cluster.pods_by_uid("low").unwrap().terminating);
 
@@ -198,7 +202,7 @@ async fn a_more_important_pod_takes_the_room_of_a_nominee() {
 #[tokio::test]
 async fn the_next_leader_keeps_the_room_of_a_nominee() {
     let mut scheduler = empty_scheduler();
-    // The pods are listed before the nodes.
+    // In this test, the scheduler receives the pods before it receives their node.
     let mut nominee = pending_pod_json("high", None, one_core_spec(10));
     nominee["status"] = json!({"nominatedNodeName": "a"});
     nominee["spec"]["schedulerName"] = json!("default-scheduler");
