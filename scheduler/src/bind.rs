@@ -231,7 +231,7 @@ impl Binder {
             // The pod was deleted or replaced, so its status no longer matters.
             Err(error) if is_not_found_or_conflict(&error) => true,
             Err(error) => {
-                warn!(pod = %pod.name, namespace = %pod.namespace, error = chain(&error), "cannot say why a pod has no node");
+                warn!(pod = %pod.name, namespace = %pod.namespace, error = chain(&error), "cannot update the pod's status with the reason why the pod has no node");
                 false
             }
             Ok(_) => true,
@@ -385,7 +385,11 @@ mod tests {
         assert_eq!(first["observedGeneration"], 3);
         assert_eq!(first["lastTransitionTime"], "1970-01-01T00:00:00Z");
         let again = &patch(ReportKind::Again)["status"]["conditions"][0];
-        assert_eq!(again.get("lastTransitionTime"), None, "the first transition time stays");
+        assert_eq!(
+            again.get("lastTransitionTime"),
+            None,
+            "a later report must not change the transition time"
+        );
         assert!(!is_reported_unschedulable(&pod));
         let mut refused = pod.clone();
         refused.status = Some(from_json(json!({"conditions": [first.clone()]})));

@@ -478,7 +478,11 @@ mod tests {
         assert!(Arc::ptr_eq(&first.spec, &second.spec));
         let volume_names: Vec<&str> =
             first.spec.volumes.iter().flatten().map(|volume| volume.name.as_str()).collect();
-        assert_eq!(volume_names, ["data"], "only claims matter");
+        assert_eq!(
+            volume_names,
+            ["data"],
+            "the reduced spec must keep only the volumes that use a claim"
+        );
     }
 
     #[test]

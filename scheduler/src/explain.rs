@@ -68,21 +68,29 @@ impl RecentDecisions {
         let decision = self.by_uid.get(uid).filter(|(placement, _)| placement.node == node);
         let Some((placement, decided_at)) = decision else {
             let message = format!(
-                "The pod is on node {node}. The scores of that decision are not kept: it is too old, \
-                 from an earlier leader, or not by this scheduler."
+                "The pod is on node {node}. The scores of that decision are not kept, because \
+                 the decision is too old, or was made by an earlier leader or by another \
+                 scheduler."
             );
             return Explanation { message, ..scheduled };
         };
         let fitting = placement.fitting;
         let nodes = placement.nodes;
         let message = match fitting {
-            1 => format!("Node {node} was the only one of {nodes} that was considered and fits."),
+            1 => format!(
+                "Node {node} was the only one of {nodes} nodes that was considered and fits the \
+                 pod."
+            ),
             _ if placement.ended_early => {
                 format!(
-                    "Node {node} had the best score of the first {fitting} nodes that fit, of {nodes}."
+                    "Node {node} had the best score of the first {fitting} nodes that fit the \
+                     pod. The cluster has {nodes} nodes."
                 )
             }
-            _ => format!("Node {node} had the best score of {fitting} nodes that fit, of {nodes}."),
+            _ => format!(
+                "Node {node} had the best score of {fitting} nodes that fit the pod. The \
+                 cluster has {nodes} nodes."
+            ),
         };
         let ranking = placement.ranking.iter().map(|ranked| {
             let rules_with_points = RULES.iter().zip(&ranked.points);
@@ -113,12 +121,14 @@ pub fn explain_absence(object: &Pod, holder: Option<&str>) -> Explanation {
     }
     let Some(holder) = holder else {
         return Explanation {
-            message: "No scheduler runs: Skiff's is left out (--without scheduler), and no \
-                      other holds the Lease kube-system/kube-scheduler."
-                .into(),
+            message:
+                "No scheduler runs: Skiff's scheduler is disabled (--without scheduler), and no \
+                 other scheduler holds the Lease kube-system/kube-scheduler."
+                    .into(),
             changes: vec![
                 "start a scheduler, or create a Binding for the pod".into(),
-                "start the masters or the lab with --without none".into(),
+                "to enable Skiff's scheduler, start the masters or the lab with --without none"
+                    .into(),
             ],
             ..Explanation::default()
         };
@@ -127,7 +137,8 @@ pub fn explain_absence(object: &Pod, holder: Option<&str>) -> Explanation {
     let report = conditions
         .filter(|condition| condition.type_ == "PodScheduled")
         .find_map(|condition| condition.message.as_deref());
-    let report = report.map(|text| format!(" The last report: {text}")).unwrap_or_default();
+    let report =
+        report.map(|text| format!(" The last report about the pod: {text}")).unwrap_or_default();
     let message = format!(
         "The pod waits for the scheduler {holder}, which holds the Lease kube-system/kube-scheduler.{report}"
     );
@@ -151,7 +162,9 @@ fn pending_pod_or_explanation(
     }
     if info.terminating || pod::is_terminal(object) {
         return ignored_because(
-            "The pod has ended or is being deleted, so it gets no node.".into(),
+            "The pod has finished or is being deleted, so the scheduler does not assign a node \
+             to it."
+                .into(),
         );
     }
     let scheduler = info.spec.scheduler_name.as_deref().unwrap_or(SCHEDULER_NAME);
@@ -331,16 +344,19 @@ fn alternative_fixes(refused: &[RefusedNode]) -> Vec<String> {
 /// `pod`.
 fn fix_for_refusal(refusal: &Refusal, pod: &PodInfo, node: &NodeInfo, volumes: &Volumes) -> String {
     match refusal {
-        _ if *refusal == TOO_MANY_VOLUMES => "remove a pod with a volume of the same driver".into(),
+        _ if *refusal == TOO_MANY_VOLUMES => {
+            "remove a pod that uses a volume of the same CSI driver from the node".into()
+        }
         _ if *refusal == NO_CAPACITY => {
-            "request less storage, or give the driver more (kubectl get csistoragecapacities -A)"
+            "request less storage, or give the CSI driver more capacity (kubectl get \
+             csistoragecapacities -A)"
                 .into()
         }
         Refusal::Cordoned => format!("make it schedulable (kubectl uncordon {})", node.name()),
         Refusal::NodeName => "remove spec.nodeName from the pod".into(),
         Refusal::Taint { key, value } => {
             let taint = if value.is_empty() { key.clone() } else { format!("{key}={value}") };
-            format!("tolerate the taint {taint}, or remove it from the node")
+            format!("let the pod tolerate the taint {taint}, or remove the taint from the node")
         }
         Refusal::NodeAffinity => {
             let selector = pod.spec.node_selector.iter().flatten();
@@ -351,31 +367,46 @@ fn fix_for_refusal(refusal: &Refusal, pod: &PodInfo, node: &NodeInfo, volumes: &
             if missing_labels.is_empty() {
                 "change the pod's node affinity or the node's labels".into()
             } else {
-                format!("label the node with {}, or change nodeSelector", missing_labels.join(","))
+                format!(
+                    "label the node with {}, or change the pod's nodeSelector",
+                    missing_labels.join(",")
+                )
             }
         }
         Refusal::HostPort => "free the host ports that the pod requests".into(),
         Refusal::TooManyPods => {
-            format!("remove a pod: it has {} of {}", node.pods.len(), node.properties.max_pods)
+            format!(
+                "remove a pod from the node, which has {} pods and allows at most {}",
+                node.pods.len(),
+                node.properties.max_pods
+            )
         }
         Refusal::Insufficient(name) | Refusal::TooSmall(name) => {
             fix_for_resource_shortage(name, pod, node)
         }
         Refusal::Spread => {
-            "run more of the selected pods in other domains, or raise maxSkew".into()
+            "run more of the pods that the topology spread constraint selects in other domains, \
+             or raise maxSkew"
+                .into()
         }
-        Refusal::SpreadLabel => "label the node with the topologyKey of the constraints".into(),
-        Refusal::PodAffinity => "run a pod there that the pod affinity selects".into(),
+        Refusal::SpreadLabel => {
+            "label the node with the topologyKey of each topology spread constraint".into()
+        }
+        Refusal::PodAffinity => {
+            "run a pod that the pod affinity selects in the node's topology domain".into()
+        }
         Refusal::PodAntiAffinity => {
-            "remove the pods there that the pod anti-affinity selects".into()
+            "remove the pods that the pod anti-affinity selects from the node's topology domain"
+                .into()
         }
         Refusal::ExistingAntiAffinity => {
-            "remove the pods there whose anti-affinity selects the pod".into()
+            "remove the pods whose anti-affinity selects this pod from the node's topology domain"
+                .into()
         }
         Refusal::VolumeTaken => "remove the other pod that uses the ReadWriteOncePod claim".into(),
         Refusal::VolumeElsewhere => match &volumes.volume_move_commands(pod, node)[..] {
             [] => "use a volume that is accessible from this node".into(),
-            commands => format!("move the data there ({})", commands.join("; ")),
+            commands => format!("move the data to this node ({})", commands.join("; ")),
         },
         Refusal::NoVolume => "create a matching PersistentVolume for this node".into(),
     }

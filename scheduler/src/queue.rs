@@ -510,7 +510,7 @@ mod tests {
         queue.requeue_after_changes(Changes::POD_GONE, now, |_| false);
         assert!(queue.pop().is_none());
         queue.requeue_after_changes(Changes::POD_GONE, now, |pod| pod.name == "a");
-        assert!(queue.pop().is_some(), "it need not back off");
+        assert!(queue.pop().is_some(), "the pod must become active without a back-off");
     }
 
     #[test]
@@ -533,7 +533,7 @@ mod tests {
         for _ in 0..9 {
             assert_eq!(refuse_all_active_pods(&mut queue, Changes::ALL, now), ["a"]);
             queue.requeue_after_changes(Changes::POD_GONE, now, |_| true);
-            assert!(queue.pop().is_none(), "it backs off");
+            assert!(queue.pop().is_none(), "the pod must be in back-off");
             let due = queue.activate_due_pods(now).unwrap();
             backoffs_ms.push((due - now).as_millis());
             now = due;
@@ -545,7 +545,7 @@ mod tests {
         assert_eq!(
             refuse_all_active_pods(&mut queue, Changes::ALL, now),
             ["a"],
-            "a change of nodes ends the back-off"
+            "a change to a node must activate the pod without a back-off"
         );
     }
 
@@ -553,7 +553,7 @@ mod tests {
     fn an_unschedulable_pod_is_retried_after_minutes() {
         let mut queue = Queue::default();
         let now = Instant::now();
-        assert_eq!(queue.activate_due_pods(now), None, "no timer without pods");
+        assert_eq!(queue.activate_due_pods(now), None, "an empty queue must have no timer");
         queue.upsert(pod_with_priority("a", 0));
         refuse_all_active_pods(&mut queue, Changes::NODE, now);
         assert_eq!(queue.activate_due_pods(now), Some(now + RETRY_AFTER));
@@ -567,7 +567,7 @@ mod tests {
         let start = Instant::now();
         queue.back_off(pod_with_priority("a", 0), start);
         queue.requeue_after_changes(Changes::ALL, start, |_| true);
-        assert!(queue.pop().is_none(), "changes do not end the delay");
+        assert!(queue.pop().is_none(), "changes in the cluster must not shorten the back-off");
         assert_eq!(queue.activate_due_pods(start), Some(start + FIRST_FAILURE_BACKOFF));
         assert_eq!(queue.activate_due_pods(start + FIRST_FAILURE_BACKOFF), None);
         assert!(queue.pop().is_some());

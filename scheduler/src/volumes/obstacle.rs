@@ -105,7 +105,7 @@ impl Volumes {
         claims_of(pod).find_map(|key| {
             let claim = self.claims.get(&key)?;
             let (cause, fix) = if is_lost(claim) {
-                let fix = "create its PersistentVolume again, or replace the claim";
+                let fix = "create the claim's PersistentVolume again, or replace the claim";
                 ("has lost its volume".to_owned(), fix.to_owned())
             } else if is_bound(claim) {
                 self.diagnose_stranded_volume(claim, pod, nodes)?
@@ -130,21 +130,27 @@ impl Volumes {
         let events = self.events.get(&claim_events_key(claim)).cloned().unwrap_or_default();
         if let Some((_, warning)) = events.last_warning {
             let fix = format!(
-                "remove that cause, or create the claim again with another spec or class ({describe_command})"
+                "fix the reported problem, or create the claim again with another spec or \
+                 StorageClass ({describe_command})"
             );
             return Some((format!("gets no volume: {warning}"), fix));
         }
         if let Some(volume) = volume_name(claim) {
-            let fix = "create that volume, or the claim again without volumeName";
-            let missing = (format!("names the missing PersistentVolume {volume}"), fix.to_owned());
-            return (!self.volumes.contains_key(volume)).then_some(missing);
+            let fix = "create that PersistentVolume, or create the claim again without volumeName";
+            let cause = format!("refers to the missing PersistentVolume {volume}");
+            let is_volume_missing = !self.volumes.contains_key(volume);
+            return is_volume_missing.then_some((cause, fix.to_owned()));
         }
         let Some(class) = self.storage_class_of(claim) else {
             let cause = match class_of_claim(claim).unwrap_or_default() {
-                "" => "has no StorageClass, and no free volume fits".to_owned(),
-                class => format!("names the missing StorageClass {class}, and no free volume fits"),
+                "" => "has no StorageClass, and no free volume fits the claim".to_owned(),
+                class => format!(
+                    "refers to the missing StorageClass {class}, and no free volume fits the \
+                     claim"
+                ),
             };
-            let fix = "create a matching PersistentVolume, or the claim again with an existing class (kubectl get storageclasses)";
+            let fix = "create a matching PersistentVolume, or create the claim again with an existing \
+                 StorageClass (kubectl get storageclasses)";
             return Some((cause, fix.to_owned()));
         };
         let provisioner = class.provisioner.as_str();
@@ -161,8 +167,10 @@ impl Volumes {
         }
 
         let cause = if is_provisioner_running { "still waits for" } else { "has no answer from" };
-        let fix =
-            format!("wait for it, or check that it is installed and runs ({describe_command})");
+        let fix = format!(
+            "wait for the provisioner, or check that it is installed and running \
+             ({describe_command})"
+        );
         Some((format!("{cause} the provisioner {provisioner}"), fix))
     }
 
